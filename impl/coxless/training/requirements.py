@@ -12,10 +12,13 @@ from torch.amp import GradScaler
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from coxless._internal.pytorch.dtensors import is_dtensor, local
+from coxless._internal.pytorch.dtensors import is_dtensor
 from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless._internal.pytorch.private import has_scheduler, notes_of, tree_leaves
+from coxless.errors import LoopRuleError
 from coxless.runtime.crew import Crew
+from coxless.training.rules.gradients import has_nonzero_gradient
+from coxless.training.rules.passes import DROPPED, Passes, Strictness
 
 _WRAPPERS = {
     "FullyShardedDataParallel": "its flat parameters cannot be sent to another replica. Shard the model with "
@@ -131,8 +134,16 @@ class LoopBodyGuard:
     """
 
     def __init__(
-        self, optimizers: Sequence[Optimizer], schedulers: Iterable[object], scaler: GradScaler | None = None
+        self,
+        optimizers: Sequence[Optimizer],
+        schedulers: Iterable[object],
+        scaler: GradScaler | None = None,
+        *,
+        allow_gradient_changes: bool = False,
     ) -> None:
+        self.strictness = Strictness(allow_gradient_changes)
+        self.passes: Passes | None = None
+        """Observes the backward passes of the present loop body, until `release`."""
         self._refusing = False
         self._optimizers, self._schedulers, self._scaler = list(optimizers), list(schedulers), scaler
         self._had_gradients = False
@@ -143,7 +154,7 @@ class LoopBodyGuard:
         def refuse(*_: object) -> None:
             own = me()
             if own is not None and own._refusing:
-                raise RuntimeError(_LEAVE_OUT.format("optimizer"))
+                raise LoopRuleError(_LEAVE_OUT.format("optimizer"))
 
         for optimizer in optimizers:
             weakref.finalize(self, optimizer.register_step_pre_hook(refuse).remove).atexit = False
@@ -158,50 +169,45 @@ class LoopBodyGuard:
             self._scaler.scale(self._optimizers[0].param_groups[0]["params"][0].detach().new_zeros(()))
         self._refusing, self._had_gradients, self._before = True, False, (self._made(), notes_of(self._scaler))
         self._hooks = (
-            [GradientHook(each, self._look, _has_nonzero_gradient) for each in self._trained()] if first else []
+            [GradientHook(each, self._look, has_nonzero_gradient) for each in self._trained()] if first else []
         )
 
     def release(self) -> None:
         """Allow `optimizer.step()` again and remove the gradient hooks, since the loop body has ended or was left."""
         self._refusing = False
+        if self.passes is not None:
+            self.passes.end()
+            self.passes = None
         while self._hooks:
             hook = self._hooks.pop()
             hook.remove()
             self._had_gradients = self._had_gradients or bool(hook.traced)
 
     def check(self) -> None:
-        """Raise RuntimeError if the loop body has called `scheduler.step()` or `scaler.update()` since `watch`."""
+        """Raise LoopRuleError if the loop body has called `scheduler.step()` or `scaler.update()` since `watch`."""
         made, noted = self._before
         if self._made() != made:
-            raise RuntimeError(_LEAVE_OUT.format("scheduler"))
+            raise LoopRuleError(_LEAVE_OUT.format("scheduler"))
         if notes_of(self._scaler) is not noted:
-            raise RuntimeError(
+            raise LoopRuleError(
                 "the loop body called update() of the GradScaler: leave that out. DataParallel does it after the update"
             )
 
     def check_gradients(self) -> None:
-        """Raise RuntimeError if the loop body computed gradients and then dropped them, as by `zero_grad()`.
+        """Raise LoopRuleError if the loop body computed gradients and then dropped them, as by `zero_grad()`.
 
         It checks only after `watch(first=True)`, and raises if all averaged gradients are None or zero. So call it
         after the all-reduce, and not if all ranks had weight 0, which leaves no gradient.
         """
-        if self._had_gradients and not any(map(_has_nonzero_gradient, self._trained())):
-            raise RuntimeError(
-                "the loop body dropped its gradients after the backward pass: leave out zero_grad(). DataParallel "
-                "does it after the update. To skip a batch, set step.weight = 0"
-            )
+        if self._had_gradients and not any(map(has_nonzero_gradient, self._trained())):
+            raise LoopRuleError(DROPPED)
 
     def _trained(self) -> list[Tensor]:
         groups = (group for optimizer in self._optimizers for group in optimizer.param_groups)
         return [parameter for group in groups for parameter in group["params"] if parameter.requires_grad]
 
     def _look(self, parameter: Tensor) -> None:
-        self._had_gradients = self._had_gradients or bool(_has_nonzero_gradient(parameter))
+        self._had_gradients = self._had_gradients or bool(has_nonzero_gradient(parameter))
 
     def _made(self) -> object:
         return [getattr(scheduler, "last_epoch", None) for scheduler in self._schedulers]
-
-
-def _has_nonzero_gradient(parameter: Tensor) -> Tensor | bool:
-    """Whether a parameter has a gradient that is sparse, or not all zeros."""
-    return parameter.grad is not None and (parameter.grad.is_sparse or local(parameter.grad).any())

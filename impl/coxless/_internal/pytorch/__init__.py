@@ -6,6 +6,7 @@ c10d.py         the state of `torch.distributed`
 error_texts.py  classifies the errors of torch, Gloo and NCCL by their text
 numa.py         the CPUs near a GPU
 compiled.py     hooks that do not disturb `torch.compile`
+backward.py     an observer of backward passes, and the means in a loss
 cuda_graphs.py  the memory of a script's own CUDA graphs
 gradient_hooks.py gradient hooks that `torch.compile` stays out of
 native_store.py the TCPStore without the rest of torch

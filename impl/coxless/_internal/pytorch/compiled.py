@@ -10,10 +10,11 @@ from typing import Any
 import torch
 
 
-def skip_frames(function: Callable[..., Any]) -> None:
-    """Keeps `torch.compile` from compiling a call of the function, and all within it. A graph may still inline it."""
+def skip_frames(function: Callable[..., Any], *, within: bool = True) -> None:
+    """Keeps `torch.compile` from compiling a call of the function, and all `within` it. A graph may still inline it."""
     frames = torch._C._dynamo.eval_frame
-    skip = frames._FrameExecStrategy(frames._FrameAction.SKIP, frames._FrameAction.SKIP)
+    actions = frames._FrameAction
+    skip = frames._FrameExecStrategy(actions.SKIP, actions.SKIP if within else actions.DEFAULT)
     frames.set_code_exec_strategy(function.__code__, skip)
 
 

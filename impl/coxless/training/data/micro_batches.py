@@ -3,7 +3,7 @@
 import copy
 import math
 from collections import UserDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -43,6 +43,9 @@ class MicroBatches:
         length = _length(batch)
         count = -(-length // max_samples)
         self._pieces: list[tuple[Any, float]] = []
+        self.rows: list[int] = []
+        """The number of samples in each piece that is no padding."""
+        self.is_by_rows = weight is None
         self._filler = batch
         for number in range(count):
             rows = slice(number * length // count, (number + 1) * length // count)
@@ -50,33 +53,62 @@ class MicroBatches:
             self._filler = piece
             if own := rows.stop - rows.start if weight is None else _weight_of(piece, weight):
                 self._pieces.append((piece, own))
+                self.rows.append(rows.stop - rows.start)
         self.weight = math.fsum(own for _, own in self._pieces)
         """The sum of the pieces' weights."""
+        self.shares = [own / self.weight for _, own in self._pieces]
+        """The fraction of `weight` in each piece."""
         self.share: float | None = None
-        """The fraction of `weight` in the piece that the caller has now; None if it has none."""
+        """That of the piece that the caller has now; None if it has none."""
+        self.taken = 0
+        """The number of pieces that the caller has got."""
+        self.wants_gradients = False
+        """Whether it has got one outside of `torch.no_grad()`."""
+        self._hooks = ExitStack()
 
     def __len__(self) -> int:
         """The number of micro-batches."""
-        return len(self._pieces)
+        return len(self.shares)
 
     def pad(self, count: int) -> None:
         """Appends repeats of the last micro-batch, with gradient weight 0, until there are `count` micro-batches."""
+        self.shares += [0.0] * (count - len(self._pieces))
         self._pieces += [(self._filler, 0.0)] * (count - len(self._pieces))
 
-    def scaled(self, parameters: Iterable[Tensor]) -> Iterator[Any]:
+    def close(self) -> None:
+        """Ends the scaling, even if the caller still has the iterator, and lets go of the samples."""
+        self._hooks.close()
+        self._pieces, self._filler = [], None
+
+    def scaled(self, parameters: Iterable[Tensor]) -> Generator[Any]:
         """Yields the micro-batches, and scales the gradients that reach `parameters` by each one's share of the weight.
 
         The scaling lasts until the caller asks for the next micro-batch, or closes or drops the iterator.
         """
         # A set, so that a tied parameter is scaled once.
         trained = {each for each in parameters if each.requires_grad} if len(self._pieces) > 1 else set()
-        for piece, weight in self._pieces:
-            self.share = weight and weight / self.weight
-            with ExitStack() as hooks:
+        for (piece, _), share in zip(self._pieces, self.shares, strict=False):
+            self.share, self.taken = share, self.taken + 1
+            self.wants_gradients |= torch.is_grad_enabled()
+            with self._hooks as hooks:
                 hooks.callback(setattr, self, "share", None)
                 for parameter in trained:
-                    hooks.callback(parameter.register_hook(partial(_scaled, self.share)).remove)
+                    hooks.callback(parameter.register_hook(partial(_scaled, share)).remove)
                 yield piece
+
+
+class Pieces(Iterator[Any]):
+    """The iterator of `Step.micro_batches`. Its length is the number of all its micro-batches."""
+
+    def __init__(self, batch: MicroBatches, parameters: Iterable[Tensor]) -> None:
+        self._length, self._pieces = len(batch), batch.scaled(parameters)
+        self.close = self._pieces.close
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __next__(self) -> Any:
+        return next(self._pieces)
 
 
 def _weight_of(piece: Any, weight: Callable[[Any], Any]) -> float:

@@ -1,5 +1,6 @@
 """One rank's share of `DataParallel.evaluate`."""
 
+import copy
 from collections.abc import Callable
 from typing import Any
 
@@ -67,6 +68,25 @@ class Evaluation:
                 group.all_reduce(flat)
         parts = zip(flat.cpu().split([each.numel() for each in sums]), sums, strict=True)
         return tree_unflatten([part.view(like.shape) if like.dim() else part.item() for part, like in parts], structure)
+
+    def outcome(self, total: Any, earlier: dict[object, Any], device: torch.device, *, in_vain: bool) -> Any:
+        """Return `total`, or what takes its place if it is None because the ranks have given up.
+
+        If the step is repeated anyway (`in_vain`), that only has to be something that the loop body can compute with:
+        the function's last result, which `earlier` keeps, or else an estimate from one batch.
+        """
+        key = getattr(self._function, "__code__", None)
+        if total is None and in_vain:
+            if key in earlier:
+                return copy.deepcopy(earlier[key])
+            sums, structure = self._sums([0], 1)
+            self._replica.reshard()
+            whole = [each * (len(self._dataset) / len(self._batches[0])) for each in sums]
+            return tree_unflatten([each if each.dim() else each.item() for each in whole], structure)
+        total = self.total(None, device) if total is None else total
+        if key is not None:
+            earlier[key] = copy.deepcopy(total)
+        return total
 
     def _sums(self, numbers: list[int], counted: int) -> tuple[list[Tensor], Any]:
         """Evaluate the batches with the indices `numbers`, and add up the results of the first `counted` of them.

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from itertools import batched
 from typing import Any
 
+from coxless.errors import LoopRuleError
 from coxless.training.group.gradients import checked_weight
 from coxless.training.reports import WIDTH, totals_of
 from coxless.training.sharded.siblings import Siblings
@@ -60,14 +61,14 @@ class ReplicaStep:
         `report` has this rank's values as a flat list: for each name its hash, sum, mean, and whether any is nonzero.
         The result has the same form, but each mean is in two extra entries that `reported_of` decodes.
 
-        Raises RuntimeError if the replica has several data-parallel ranks, and a `Step.weight` has changed since the
+        Raises LoopRuleError if the replica has several data-parallel ranks, and a `Step.weight` has changed since the
         first backward pass, unless all have become 0.
         """
         metric = None if self._step.metric is None else float(self._step.metric)
         weights, everybody = self._gather("an average of the gradients", [metric, report])
         said = [everybody[index] for index in self._siblings.speakers]
         if len(weights) > 1 and self._used not in (None, weights) and any(weights):
-            raise RuntimeError(
+            raise LoopRuleError(
                 f"step.weight of this replica's ranks was {self._used} in the backward pass, and is {weights} now: "
                 "with FSDP, set it before the first backward pass. After that it can only become 0 on all of them"
             )

@@ -26,9 +26,13 @@ from coxless.training.update.buffer_sync import BufferSync, Postponed
 from coxless.training.update.consistency import Consistency, Row, columns_of, samples_of
 from coxless.training.update.reducer import Options, Reducer
 
+UNSETTLED = -1
+"""In place of a checksum of the settings: they may still change, so the ranks do not count as agreed."""
 _BUFFER_FLAGS = 512
 """The number of changed-buffer flags in `sync_buffers`. It is fixed, since the ranks' buffer counts may differ."""
-_FIRST_REPORTS = 16
+_CHECKS = 2
+"""The numbers that the ranks only compare take the space of so many reported names, since they too may be on a GPU."""
+_FIRST_REPORTS = 16 + _CHECKS
 """Metadata sent without the gradients has space for at least this many reported names. More cost a second exchange."""
 
 
@@ -86,6 +90,8 @@ class Averager:
                 If not, the first `average` compares that in an extra collective.
         """
         self._is_agreed = is_agreed
+        self.steps = 0
+        """The number of calls of `begin`."""
         self._group, self._state, self._device = group, state, device
         self._options = Options(device, bucket_bytes, reduce_dtype, on_bucket, overlap, pool or BucketPool())
         self._step: Step | None = None
@@ -95,6 +101,8 @@ class Averager:
         self._with_means: list[Bucket] = []  # the buckets of an early average, which `close` does not drop
         self.reported: Mapping[str, Any] = {}
         """The totals of the participants' reports in the last `average`."""
+        self.checks: list[Sequence[Number]] = []
+        """What each participant has given to the last `average` as `checks`."""
         self.buffers_from: int | None = None
         """The rank whose model buffers `sync_buffers` still has to broadcast after the last `average`, or None."""
         self.postponed: Postponed | None = None
@@ -133,11 +141,17 @@ class Averager:
         """
         self._step, self._digest, self._before, self._in_buckets = step, digest, buffers, False
         self.postponed, self._finite, self._with_means = None, None, []
+        self.steps += 1
         self._reducer.begin(step)
 
     def stop_overlap(self) -> None:
         """Keeps the gradient hooks from starting further buckets in this step. `average` sends them instead."""
         self._reducer.step = None
+
+    def sent(self) -> set[int]:
+        """Returns the ids of the parameters (DTensors, if sharded) whose gradients the hooks have sent in this step."""
+        started = (each for bucket in self._reducer.buckets if bucket.started for each in bucket.parameters)
+        return {id(getattr(each, "whole", each)) for each in started}
 
     def average(
         self,
@@ -145,6 +159,7 @@ class Averager:
         early: bool = False,
         settings: int = 0,
         report: Sequence[Number] = (),
+        checks: Sequence[Number] = (),
         drain: Callable[[], None] = lambda: None,
         agree: Callable[[bool], bool] = bool,
     ) -> Update:
@@ -153,9 +168,11 @@ class Averager:
         Args:
             early: Whether the loop body continues afterwards. The gradients are then copies, not views of the buckets.
                 If any rank passes it, the broadcast buffers are not copied into the model until `sync_buffers`.
-            settings: A 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`.
+            settings: A checksum of the hyperparameters and the values of `DataParallel.keep`, or `UNSETTLED`.
             report: The numbers of `Step.report`, as `OwnReport.row` encodes them. A rank that is alone does not
                 read them.
+            checks: A few numbers that all ranks get in `self.checks`, padded with zeros, and likewise unread if alone.
+                The first is a further checksum of the settings.
             drain: Waits for this rank's GPU. It is called before this rank waits for the others.
             agree: For a sharded model. Called after the collectives and before any gradient is replaced, with whether
                 all ranks' `settings` are equal. It returns whether that is so for all shards of this host, which
@@ -172,6 +189,8 @@ class Averager:
             raise self._reducer.failure
         assert step is not None
         same, hashes = self._consistency.look(self._digest)
+        room = _CHECKS * WIDTH
+        report = [*checks, *[0.0] * (room - len(checks)), *report]
         row = Row(
             *(*hashes, *samples_of(step), settings, checked_weight(step.weight), step.whole()),
             early=early,
@@ -182,7 +201,7 @@ class Averager:
         rows, reports, flags = self._exchange(step.iteration, row, report, drain, same=same)
         self._consistency.check_samples(step, rows)
         self._consistency.check_weights(step, rows, self._before)
-        said = columns_of(rows)
+        said, self.checks, reports = columns_of(rows), [each[:room] for each in reports], [r[room:] for r in reports]
         # A rank without any gradient, while others have one, has skipped its samples (out of memory, say).
         some = any(said.has_gradient)
         weights = [row.weight if row.has_gradient or not some else 0.0 for row in rows]
@@ -192,13 +211,13 @@ class Averager:
         has_buffers = self._group.size > 1 and bool(self._buffers.names)
         wholes = set(compress(said.whole, said.has_gradient))
         came, whole = self._reduce(weights, total, wholes, flags, source if has_buffers else None)
-        agreed = agree(len(set(said.settings)) == 1)
+        agreed = agree(len(set(said.settings)) == len({each[0] for each in self.checks}) == 1 and settings != UNSETTLED)
         self._give(whole, total, flags, early=early)
         if came is not None and not goes_on and self._group.index != source:
             came.take()
         self.postponed = self._buffers.postpone(came) if came is not None and goes_on else None
         self.buffers_from = step.iteration.participants[source].rank if has_buffers and goes_on else None
-        self.reported = LazyTotals(reports, weights) if any(said.reports) else {}
+        self.reported = LazyTotals(reports, weights) if max(said.reports) > _CHECKS else {}
         metric = _mean_metric(weights, rows) if any(said.has_metric) else None
         return Update(total, metric, step.positions, goes_on, total > 0 and not some, agreed)
 
@@ -207,7 +226,7 @@ class Averager:
 
         All ranks call it after an early `average`. The buffers which that call received are copied into
         the model now, and sent again only if they have changed since. Returns whether all ranks gave the same
-        `settings`, a 32-bit checksum of the hyperparameters and the values of `DataParallel.keep`. Raises
+        `settings`, a checksum of the hyperparameters and the values of `DataParallel.keep`. Raises
         CollectiveError, or StateMismatchError if the models differ in structure; `iteration` names the ranks there.
         """
         if self._group.size == 1:
