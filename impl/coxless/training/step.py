@@ -1,12 +1,13 @@
 """What a training loop gets for each attempt at an update: a `Step`."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Protocol, Self
 
 import torch
 
+from coxless.training.data.micro_batches import Pieces
 from coxless.training.data.sharding import shard
 from coxless.training.group.crew_interface import IterationLike
 
@@ -18,13 +19,17 @@ class StepWork(Protocol):
     """Whether the loop body is inside `with step:`, so that a failed collective exits that block."""
 
     @property
+    def failure(self) -> Exception | None:
+        """The error that has failed this attempt, if any."""
+
+    @property
     def place(self) -> tuple[int, int, bool]:
         """This rank's data-parallel index in the step, the data-parallel size, and whether this rank writes logs."""
 
     def average(self, *, again: bool) -> None:
         """Averages the gradients over the ranks. A second call in one step does nothing, unless `again` is true."""
 
-    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Pieces:
         """Splits this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
 
         `weight` returns a micro-batch's weight in the gradient. With None, that is its number of samples.
@@ -36,7 +41,7 @@ class StepWork(Protocol):
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, concatenated along dimension 0."""
 
-    def failed(self, error: BaseException) -> bool:
+    def suppresses(self, error: BaseException) -> bool:
         """Returns whether to suppress an exception from `with step:`, and retry the step.
 
         The script's own `Exception` fails the attempt and is suppressed, unless `DataParallel` has `on_error="leave"`.
@@ -60,7 +65,8 @@ class Step:
     iteration: IterationLike
     weight: float = 1.0
     """This rank's relative weight in the gradient average. Set it to the number of terms in the mean of its loss: its
-    samples, as `shard` does, or its tokens that are not padding.
+    samples, as `shard` does, or its tokens that are not padding. A `cross_entropy` or `nll_loss` whose ignored targets
+    or class weights do not fit this weight gets LoopRuleError. A mask of your own, or a compiled loss, is not checked.
 
     A participant without any gradient does not count when others have one. When all weights are 0, the update is
     committed and changes nothing but `position`.
@@ -104,20 +110,34 @@ class Step:
         self._asked_first = True
         return self.index == 0 if self._work is None else self._work.place[2]
 
+    @property
+    def failed(self) -> bool:
+        """Whether this attempt is known to have failed, as when a rank has died before `average` was complete.
+
+        The step is then rolled back and repeated, so log nothing of it, and do not `break` on its numbers: the
+        gradients are still this rank's own. False does not promise that the update will be committed.
+        """
+        return self._work is not None and self._work.failure is not None
+
     def shard(self, batch: torch.Tensor) -> torch.Tensor:
         """Returns this rank's slice of a global batch along dimension 0, and sets `weight` to the slice's length."""
         part = shard(batch, self.index, self.size)
         self.weigh(len(part), len(batch))
         return part
 
-    def micro_batches(
-        self, batch: Any, max_samples: int, *, weight: Callable[[Any], Any] | None = None
-    ) -> Iterator[Any]:
+    def micro_batches(self, batch: Any, max_samples: int, *, weight: Callable[[Any], Any] | None = None) -> Pieces:
         """Cuts this rank's part of a batch into pieces of at most `max_samples`, for one backward pass each.
 
         Call `backward` on the mean loss of each piece, without dividing it: hooks scale each piece's gradient, so that
         the sum is the gradient of the whole part's mean loss. When ranks are missing and this rank's part grows, it
         gets more pieces, and so needs no more memory.
+
+        The hooks are those of the piece that was yielded last, so call `backward` before you take the next one.
+        `list()`, a prefetcher or a `break` gets LoopRuleError. The result has a length, which tells the last piece:
+
+            pieces = step.micro_batches(batch, 8)
+            for number, piece in enumerate(pieces, 1):
+                is_last = number == len(pieces)
 
         Args:
             batch: A tensor, or tuples, lists and dictionaries of tensors. None gives no piece.
@@ -221,10 +241,12 @@ class Step:
         """Averages the gradients over the ranks now, instead of after the loop body.
 
         Before the call, each rank has its own gradients. Afterwards they are the same on all ranks, and can be clipped
-        or unscaled. Either all ranks call this, or none. Set `step.weight` (this rank's weight in the average) and
-        `step.metric` (for ReduceLROnPlateau) first, and call `step.report` first. If the all-reduce fails, this rank
-        keeps its own gradients, and the step is rolled back and retried after the loop body. Inside `with step:` the
-        failure exits the block. Outside of one, the call may first wait for a dead rank: see `DataParallel.sum`.
+        or unscaled. To do so earlier gets LoopRuleError. Either all ranks call this, or none. Set `step.weight` (this
+        rank's weight in the average) and `step.metric` (for ReduceLROnPlateau) first, and call `step.report` first.
+
+        If the all-reduce fails, `failed` is true and this rank keeps its own gradients. The step is rolled back and
+        retried after the loop body. Inside `with step:` the failure exits the block. Outside of one, the call may first
+        wait for a dead rank: see `DataParallel.sum`.
 
         The model's buffers stay this rank's own until the loop body ends. With `seed_generators`, the global random
         generators are seeded anew, so ranks with the same seed draw the same numbers from here on, such as noise for
@@ -246,7 +268,7 @@ class Step:
         if self._work is None:
             return False
         self._work.unwinds = False
-        return error is not None and self._work.failed(error)
+        return error is not None and self._work.suppresses(error)
 
 
 Observer = Callable[[str, IterationLike, Mapping[str, object]], None]

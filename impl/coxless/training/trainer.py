@@ -124,6 +124,7 @@ class DataParallel:
         observer: Observer | None = None,
         check_finite: bool = True,
         seed_generators: bool = True,
+        allow_gradient_changes: bool = False,
     ) -> None:
         """Sets up the training. It does not communicate yet, except among the ranks of one host for a sharded model.
 
@@ -165,6 +166,8 @@ class DataParallel:
                 `max_attempts` of them in a row, `steps` raises NoProgressError. A `scaler` does its own skipping.
             seed_generators: Seed the generators of torch, Python and numpy before each step, from the step number and
                 the seeds that the script has given them before its first loop.
+            allow_gradient_changes: Let the loop body change this rank's own gradients before they are averaged, as for
+                clipping on each rank. The update then depends on the participants. Without it, that is refused.
 
         Raises:
             ValueError: `max_attempts`, `compare_every`, `every` or (with checkpoints) `keep` is below 1, `timeout` is
@@ -216,14 +219,14 @@ class DataParallel:
             saver = None if folder is None else Saver(Checkpoints(folder, keep=keep), every, patience=seconds / 2)
             state.check()
             replica = WholeReplica(crew, state, Storage(state, saver, crew), monitor_of)
-        self._state = replica.state
+        self._state, self._evaluated = replica.state, dict[object, Any]()
         _trainers[self.crew] = weakref.ref(self)
         until = math.inf if start_over else 0 if folder is None else every  # the first checkpoint may still be due
         self._driver = Driver(
             replica,
             Transport(backend, timeout, bucket_bytes, reduce_dtype),
             Policy(max_attempts, compare_every, until, on_error, check_finite, seed_generators),
-            LoopBodyGuard(optimizers, schedulers, scaler),
+            LoopBodyGuard(optimizers, schedulers, scaler, allow_gradient_changes=allow_gradient_changes),
             observer,
         )
 
@@ -318,6 +321,10 @@ class DataParallel:
         All ranks call it at the same place: outside of a loop, or in a loop body before the forward pass or after
         `step.average()`. Each rank evaluates some of the batches, with the model in eval mode and without gradients.
 
+        Once `step.failed` is true, it does no work, and the result is only fit to be rolled back: the last one of this
+        function, or else an estimate from one batch. A loop that has a `break`, `return` or `raise` always gets the
+        true result, since it may end there.
+
         Args:
             function: Gets a batch, and returns sums over its samples: a number, a tensor, or a tuple or dictionary of
                 them. The result has the same form, summed in float64, with floats for scalars.
@@ -333,7 +340,8 @@ class DataParallel:
         driver, participants = self._driver, self._driver.participants
         evaluation = Evaluation(driver.replica, function, dataset, batch_size, partial(driver.seed, "batch"), options)
         result = driver.together(Kind.EVALUATE, lambda: evaluation.total(participants.group, participants.device))
-        return evaluation.total(None, participants.device) if result is None else result
+        in_vain = result is None and (attempt := driver.in_body()) is not None and attempt.is_in_vain
+        return evaluation.outcome(result, self._evaluated, participants.device, in_vain=in_vain)
 
     def once(self, function: Callable[..., object], *arguments: Any, **named: Any) -> None:
         """Calls a function, such as `torch.save`, on one rank only. If that rank dies, another calls it.
@@ -343,7 +351,8 @@ class DataParallel:
         pass or after `step.average()`.
 
         The function may run more than once, so it should overwrite its output. An exception in it is raised on the rank
-        that runs it.
+        that runs it. Once `step.failed` is true, it is left to the repeated step, unless the loop has a `break`,
+        `return` or `raise`.
         """
         driver = self._driver
         done: list[object] = []
@@ -422,8 +431,9 @@ class DataParallel:
             kept = trainer.keep(best=math.inf, patience=0)
 
         Use it for every variable that lasts from step to step. An ordinary variable is reset on a restarted rank, and
-        is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ, all
-        ranks take those of the rank that has been in the job longest. Tensors are compared only by their shapes.
+        is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ after a
+        loop body, also in the contents of a tensor, the job ends with LoopRuleError. So keep the data of all ranks,
+        such as the rollout of the global batch, and take this rank's part with `step.shard`.
 
         A list, dictionary or tensor that you give here is restored in place for as long as the kept values contain it,
         so your own variable for it stays valid. One that you add to them later comes back as a copy: always read it
@@ -438,7 +448,8 @@ class DataParallel:
     def register(self, name: str, thing: Stateful) -> None:
         """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.
 
-        Call this on every rank, before the training loop. The object must change in the same way on all ranks. After a
+        Call this on every rank, before the training loop. The object must change in the same way on all ranks. That is
+        checked in the first steps and once in `compare_every`, except for an iterable and an optimizer. After a
         failed step it is rolled back, which on a GPU is guaranteed only up to 1 MiB of tensors. So update a large
         object, such as an EMA, after the optimizer's step: in the `observer` callback, at event "applied".
 

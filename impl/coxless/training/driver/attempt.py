@@ -16,34 +16,40 @@ Inside `with step:` nothing is suspended: the failure leaves the block, and the 
 import logging
 import time
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Literal, Protocol
 
 from torch import Tensor
 
+from coxless._internal.introspection.exits import asking_lines, can_exit
 from coxless._internal.reasons import Elsewhere, InLoopBody, death_of
-from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError
+from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError, LoopRuleError
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
-from coxless.training.data.micro_batches import MicroBatches
+from coxless.training.data.micro_batches import MicroBatches, Pieces
+from coxless.training.driver.comparisons import compare_across, compare_within
 from coxless.training.driver.gather import Gathers
 from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.driver.replica import Replica, place_of
 from coxless.training.driver.retry_budget import first_line
-from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
 from coxless.training.group.streams import record_events, sticky_error
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
-from coxless.training.reports import Names, OwnReport
+from coxless.training.reports import Names, Number, OwnReport
+from coxless.training.requirements import LoopBodyGuard
+from coxless.training.rules.means import Ratios, check_ratios
+from coxless.training.rules.passes import FIRST_STEPS, Passes
+from coxless.training.rules.settings import Settings
 from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.pending_buffers import PendingBuffers
 from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 from coxless.training.update import Averager, Update
+from coxless.training.update.averager import UNSETTLED
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +67,8 @@ class Host(Protocol):
     snapshot: StepSnapshot
     cadence: SumCadence
     report_names: Names
+    body_guard: LoopBodyGuard
+    settings: Settings
 
     @property
     def average_needs(self) -> Need | None:
@@ -95,9 +103,6 @@ class Host(Protocol):
     def averaged(self, seconds: float) -> None:
         """Report that the gradient all-reduce has finished, after `seconds`."""
 
-    def warn_once(self, message: str, *arguments: object) -> None:
-        """Log a warning once for each format string `message`, whatever its `arguments`."""
-
 
 class _Unwind(BaseException):
     """Exits a `with step:` block. As a BaseException, it passes the `except Exception` of the loop body."""
@@ -130,6 +135,8 @@ class Attempt:
         """Whether the loop body has run to its end."""
         self.failure: CollectiveError | None = None
         """The error that has failed this attempt, if any."""
+        self.death: CollectiveError | None = None
+        """The `failure` if that only means that a rank has not come back to a suspended attempt."""
         self.update: Update | None = None
         self.reported: Mapping[str, Any] = {}
         """The totals of the ranks' `step.report()` numbers, once the gradients are averaged."""
@@ -139,9 +146,9 @@ class Attempt:
         self._said: tuple[float, float | None, int] | None = None
         """`step.weight`, `step.metric` and the number of `step.report()` calls at the gradient average; else None."""
         self._report = OwnReport()
-        self._pieces: MicroBatches | None = None
-        self._rows: list[float] = []
-        """The lengths of the batches whose micro-batches were weighted by their rows."""
+        self._settings, self._ratios, self._loop = host.settings, Ratios(), asking_lines()
+        self._settled: object = None
+        """The hyperparameters at `step.average()`; None without that call, or on a rank that is alone."""
         self._gathers: Gathers | None = None
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far. The result of a failed one is None."""
@@ -152,7 +159,9 @@ class Attempt:
         self._begun: Averager | None = host.participants.averager
         self._sent, overlaps = host.replica.begin_step(self.step, self._share)
         self._begun.begin(self._sent, digest, host.snapshot.buffers.kept)
-        if not overlaps:
+        guard = host.body_guard
+        self._passes = guard.passes = Passes(host.state, self.step, guard.strictness, self._begun.sent)
+        if not overlaps or guard.strictness.allows_changes:
             self._begun.stop_overlap()
         if parcel:
             self.resume(parcel)
@@ -161,7 +170,12 @@ class Attempt:
         """Return the fraction of `step.weight` in the present micro-batch, or 1; None outside of the loop body."""
         if self.has_ended or not self._host.is_in_call:
             return None
-        return 1.0 if self._pieces is None or self._pieces.share is None else self._pieces.share
+        return 1.0 if (share := self._passes.share) is None else share
+
+    @property
+    def is_in_vain(self) -> bool:
+        """Whether the attempt has failed, and is sure to be repeated: no `break` can end the loop here."""
+        return self.failure is not None and not any(map(can_exit, self._loop))
 
     @property
     def place(self) -> tuple[int, int, bool]:
@@ -210,7 +224,8 @@ class Attempt:
         self._parcel, self._connected, self.step.iteration = parcel, True, self._host.crew.iteration
         self._waited_before = self._host.participants.waited
         if missing := self._missing():
-            self.failure = CollectiveError(death_of(missing[0]))
+            self.failure = self.death = CollectiveError(death_of(missing[0]))
+            self._host.crew.expect_no_update()  # the iteration that has failed counts already
 
     def _missing(self) -> list[int]:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
@@ -301,8 +316,9 @@ class Attempt:
             return
         if self.rank not in self.roster:
             self.step.weight = 0.0
-        else:
-            self._check_weight()
+        elif self._gathers is not None and self._gathers.weights - {self.step.weight}:
+            raise LoopRuleError("step.weight was set after the backward pass of step.all_gather(): set it before")
+        self._ratios = self._passes.check(counts=self.failure is None, is_global=self._gathers is not None)
         self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
         need = self._host.average_needs if early and self.failure is None else None
@@ -315,18 +331,6 @@ class Attempt:
 
     def _saying(self) -> tuple[float, float | None, int]:
         return self.step.weight, self.step.metric, self._report.calls
-
-    def _check_weight(self) -> None:
-        weight, cut = self.step.weight, self.step._cut
-        if self._gathers is not None and self._gathers.weights - {weight}:
-            raise RuntimeError("step.weight was set after the backward pass of step.all_gather(): set it before")
-        if self._rows and weight not in (0, 1 if cut is None else cut[0], sum(self._rows), *self._rows):
-            self._host.warn_once(
-                "step.weight is %g, but micro_batches() weights its pieces by their rows. If the loss is a mean over "
-                "tokens, the update is wrong whenever there are several pieces, as after the death of a rank. Pass "
-                "weight=, a function that counts the tokens of a micro-batch",
-                weight,
-            )
 
     def _average(self, *, early: bool) -> tuple[Update, Mapping[str, Any], int | None]:
         if self.failure is not None:
@@ -348,11 +352,17 @@ class Attempt:
         if averager is not begun:
             averager.begin(self._sent, self._digest, host.snapshot.buffers.kept)
         try:
-            settings = host.snapshot.settings_digest()
+            settings, on_device = self._settings_to_send(averager, early=early)
+            checks = [on_device, *self._ratios]
             with self._replica.together(AVERAGE) as agree:
-                update = averager.average(early=early, settings=settings, report=report, drain=drain, agree=agree)
+                update = averager.average(
+                    early=early, settings=settings, report=report, checks=checks, drain=drain, agree=agree
+                )
         finally:  # also after a failure, which is when ranks wait longest
             host.crew.waited(group.waited - waited)
+        # A rank that is alone has not read its numbers, and waits for a GPU only in its first steps.
+        if group.size > 1 or self._passes.is_thorough or not isinstance(self._ratios.lowest, Tensor):
+            check_ratios(self.step.position, [each[1:5] for each in averager.checks], group.confirm)
         self._means, self._digest = averager.means if early else list, None
         if update.total == 0:
             host.snapshot.buffers.roll_back()
@@ -365,6 +375,16 @@ class Attempt:
         if early and (came := self._replica.aligned_buffers(host.snapshot.buffers.kept, self.pending_buffers.values)):
             self._postpone(came)
         return update, self._replica.reported(averager.reported), averager.buffers_from
+
+    def _settings_to_send(self, averager: Averager, *, early: bool) -> tuple[int, Number]:
+        """Return the checksums of the settings for the average, unless a further round has to compare them."""
+        if self._host.participants.group.size == 1:
+            self._settings.kept()  # to refuse what cannot be saved in the step that has added it
+            return 0, 0.0
+        self._settled = self._settings.options() if early else None
+        if early and (averager.steps <= FIRST_STEPS or self._replica.is_sharded or self._settings.may_change_late):
+            return UNSETTLED, 0.0
+        return self._settings.digest()
 
     def all_reduce(self, tensor: Tensor, need: Need | None) -> Tensor | None:
         """Return the sum of `tensor` over the ranks that share the batch, as a new tensor; None on failure.
@@ -405,14 +425,17 @@ class Attempt:
         """Run `perform`, the work of an `evaluate` or `once` in the loop body, as a collective. Return its result.
 
         If a rank dies, the survivors retry it, and the result is None if they give up. Inside `with step:` a failure
-        exits that block, as in `collective`. `name` identifies the call in errors. Raises RuntimeError between
-        `backward` and `step.average()`.
+        exits that block, as in `collective`. The result is None at once if the attempt `is_in_vain`. `name` identifies
+        the call in errors. Raises RuntimeError between `backward` and `step.average()`.
         """
         if self._said is None and self._has_gradients():
             raise RuntimeError(
                 f"{name} comes while the gradients are on their way: call it before the forward pass, or after "
                 "step.average()"
             )
+        if not self.unwinds and self.is_in_vain:
+            self._connected = False
+            return self.collective(name, perform, None)
         is_late = self._said is not None
         return self.collective(name, partial(self._on_shared_buffers, perform) if is_late else perform, Need.ANYBODY)
 
@@ -420,22 +443,22 @@ class Attempt:
         """Return `perform()`, run with the same model buffers on all ranks. Then restore this rank's own buffers."""
         own, replaced = Snapshot(self._host.state.contents), set[str]()
         try:
-            self._sync_buffers()
+            self._sync_buffers(compares=False)
             put_buffers(self._host.state.model, self._replica.aligned_buffers(self._host.snapshot.buffers.kept, {}))
             replaced = own.changed()
             return perform()
         finally:
             put_buffers(self._host.state.model, {name: each for name, each in own.values().items() if name in replaced})
 
-    def _sync_buffers(self) -> bool:
+    def _sync_buffers(self, *, compares: bool = True) -> bool:
         """Broadcast the buffers that the loop body has changed, from the lowest rank with samples or else a survivor.
 
-        Return whether a checksum of the hyperparameters and the `DataParallel.keep` values is equal on all ranks.
+        If it `compares` them, return whether a checksum of the settings is equal on all ranks.
         """
         participants, snapshot, source = self._host.participants, self._host.snapshot, self._buffers_from
         ranks = [row.rank for row in participants.rows]
         index = next((ranks.index(rank) for rank in (source, *self.roster) if rank in ranks), 0)
-        settings = snapshot.settings_digest()
+        settings = self._settings.number() if compares and len(ranks) > 1 else 0
         with self._replica.together("a broadcast of the buffers") as agree:
             return agree(
                 participants.averager.sync_buffers(self.step.iteration, snapshot.buffers.kept, index, settings)
@@ -447,7 +470,7 @@ class Attempt:
             raise TypeError(
                 "step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows"
             )
-        if self._pieces is not None and self._pieces.share is not None:
+        if self._passes.share is not None:
             raise RuntimeError(
                 "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
                 "gather the rank's whole part"
@@ -482,63 +505,51 @@ class Attempt:
         return any(each.grad is not None for each in self._host.state.parameters())
 
     def _agree(self) -> None:
-        """Make the ranks' hyperparameters and `DataParallel.keep` values equal, with a warning, if a checksum differs.
-
-        All ranks then take the values of the longest-serving rank. The checksum omits the contents of tensors. The
-        collective is skipped if the gradient average has found equal checksums, unless the loop body called
-        `step.average()` and some ranks joined later than others.
-        """
+        """Make the buffers equal after an early average, and compare the settings unless the average has sufficed."""
         host, update = self._host, self.update
-        # Values that are set after the average were not compared. They differ most often on a restarted rank.
-        if update is None or (update.agreed and not (update.early and host.plan.juniors)):
-            return
+        assert update is not None
+        has_changed = self._settled is not None and self._settled != self._settings.options()
+        self._settings.have_changed_late |= has_changed
+        # A restarted rank may have replayed the average, and so not have been compared.
+        is_agreed = len(host.participants.rows) == 1 or (update.agreed and not (update.early and host.plan.juniors))
+        if self._buffers_from is not None:
+            is_agreed = self.collective("a broadcast of the buffers", self._sync_buffers, None)
+        elif is_agreed and has_changed and len(host.participants.rows) > 1:
+            # The others may expect no further round, so only a retry can compare them.
+            self._fail(CollectiveError(InLoopBody("a hyperparameter has changed after step.average()")))
+        if self.failure is None and not is_agreed:
+            self.collective("a comparison of the settings", self._compare_settings, None)
 
-        def perform() -> bool:
-            participants = host.participants
-            with self._replica.together("a comparison of the settings"):
-                digest = host.snapshot.settings_digest()
-                rows, _ = exchange_rows(participants.group, [digest], device=participants.device)
-                differs = rows.count(rows[0]) < len(rows)
-                settings = participants.broadcast(host.snapshot.settings, host.plan.first) if differs else None
-            self._adopt(settings, f"rank {host.plan.first}")
-            return True
-
-        self.collective("a comparison of the settings", perform, None)
-
-    def _adopt(self, settings: dict[str, Any] | None, source: str) -> None:
-        """Take the hyperparameters and `DataParallel.keep` values of `source`, with a warning. None changes nothing."""
-        if settings is not None:
-            self._host.snapshot.take_settings(settings)
-            self._host.warn_once(
-                "position %d: the ranks have set other hyperparameters or kept values, and all take those of %s. Set "
-                "them by the position, by kept values or by sums over all ranks: a counter of the script, such as "
-                "that of enumerate(), begins anew on a rank that comes back",
-                *(self.step.position, source),
-            )
+    def _compare_settings(self) -> bool:
+        """Raise LoopRuleError on all ranks if their settings differ. Otherwise return True."""
+        with self._replica.together("a comparison of the settings"):
+            refusal = compare_across(self._settings, self._host.participants, self.step.position)
+        if refusal is not None:
+            raise refusal
+        return True
 
     # -- the other methods of `Step`
 
-    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Iterator[Any]:
+    def micro_batches(self, batch: Any, max_samples: int, weight: Callable[[Any], Any] | None) -> Pieces:
         """Split this rank's batch into micro-batches of at most `max_samples` samples, for gradient accumulation.
 
         `weight` returns the number of terms in a micro-batch's mean loss, such as its tokens; with None its rows count.
         All ranks of a replica get equally many, by padding, since FSDP's passes are collectives.
         """
-        self._pieces = pieces = MicroBatches(batch, max_samples, weight)
-        if weight is None:
-            self._rows.append(pieces.weight)
-        else:
+        pieces = MicroBatches(batch, max_samples, weight)
+        self._passes.batches.append(pieces)
+        if weight is not None:
             self.step.weight, self.step._cut = pieces.weight, (pieces.weight, 0.0)  # the others' weights are unknown
         pieces.pad(max(self._replica.gather("micro_batches()", len(pieces))))
-        return pieces.scaled(self._host.state.optimized())
+        return Pieces(pieces, self._host.state.optimized())
 
     def report(self, numbers: Mapping[str, Any]) -> None:
         """Record named numbers, to be sent with the gradients. See `Step.report`."""
-        share = None if self._pieces is None else self._pieces.share
+        share = self._passes.share
         self._host.report_names.reported.update(numbers)
         self._report.add({} if share == 0 else numbers, 1.0 if share is None else share)  # 0: a padding micro-batch
 
-    def failed(self, error: BaseException) -> bool:
+    def suppresses(self, error: BaseException) -> bool:
         """Handle `error`, which is exiting `with step:`. Return True to suppress it, so that the step is retried.
 
         That is so for the exit after a failed collective. With `on_error="retry"` it is also so for any `Exception` but
@@ -570,22 +581,19 @@ class Attempt:
 
         Raises:
             CollectiveError: The attempt has failed.
-            RuntimeError: `step.weight` or `step.metric` changed, or `step.report()` was called, after `step.average()`.
+            LoopRuleError: The loop body has broken a rule, as by setting `step.weight` after `step.average()`.
         """
         self.unwinds, self.has_ended = False, not self.unwound
         if self.failure is None and self._said is not None and self._said[2] != self._report.calls:
-            raise RuntimeError("step.report() sends its numbers with the gradients: call it before step.average()")
+            raise LoopRuleError("step.report() sends its numbers with the gradients: call it before step.average()")
         if self.failure is None and self._said not in (None, self._saying()):
-            raise RuntimeError("the weight and the metric of a step have to be set before step.average()")
+            raise LoopRuleError("the weight and the metric of a step have to be set before step.average()")
         if self.failure is None:
             self.average(early=False)
-        is_agreed = False
-        if self.failure is None and self._buffers_from is not None:
-            is_agreed = self.collective("a broadcast of the buffers", self._sync_buffers, None)
-        if self.failure is None and not is_agreed:
+        if self.failure is None:
             self._agree()
         self.pending_buffers.hide()
-        self._log, self._means, self._parcel, self._pieces = [], list, {"log": []}, None
+        self._log, self._means, self._parcel = [], list, {"log": []}
         if self.failure is not None:
             self._fail(self.failure)
             raise self.failure
@@ -597,10 +605,16 @@ class Attempt:
     def conclude(self, is_finite: bool) -> bool:
         """Return whether the gradients of the whole replica are finite, given `is_finite` for this rank's.
 
-        Call it after `finish`. It also makes the buffers and the settings equal within the replica.
+        Call it after `finish`. It also makes the buffers equal within the replica. Raises LoopRuleError if the settings
+        of its ranks differ, or their weights do not fit their losses.
         """
-        is_finite, settings = self._replica.conclude(self.step, self._host.snapshot, is_finite)
-        self._adopt(settings, "the first rank of their replica")
+        if not self._replica.is_sharded:
+            return is_finite
+        own = [self._settings.number(registered=False), *map(float, self._ratios)]
+        is_finite, said = self._replica.conclude(self.step, self._host.snapshot.buffers.kept, is_finite, own)
+        check_ratios(self.step.position, [ratios for _, *ratios in said])
+        if len({settings for settings, *_ in said}) > 1:
+            compare_within(self._settings, self._replica, self.step.position)
         return is_finite
 
 

@@ -56,6 +56,7 @@ from coxless.training.recorded_steps import RecordedSteps
 from coxless.training.reports import Names, without_flags
 from coxless.training.requirements import LoopBodyGuard
 from coxless.training.restart.termination import Terminated
+from coxless.training.rules.settings import Settings
 from coxless.training.state.delta import Base
 from coxless.training.state.delta.replica import SizeHints, base_of
 from coxless.training.state.loop_structure import LoopStructure
@@ -121,6 +122,7 @@ class Context(ABC):
         """Checksums of this rank's state, computed before it joined. Dropped once that state may have changed."""
         self.snapshot = StepSnapshot(state)
         self.loop_structure: LoopStructure | None = None
+        self.settings = Settings(state, policy.compare_every)
         self.graph_guard = GraphGuard()
         self.journal = Journal()
         self.report_names = Names()

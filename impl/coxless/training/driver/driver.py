@@ -365,6 +365,9 @@ class Driver(Context):
             raise fatal from error
         iteration = self.crew.iteration
         reason = f"{error} (after {time.monotonic() - self.since:.1f} s)"
+        if self.attempt is not None and error is self.attempt.death:  # told when the attempt was suspended
+            self.budget.excuse()
+            return
         self.budget.failed_here(self.state.position, iteration, reason)
         if self.health is not None:
             self.health.failed(error)

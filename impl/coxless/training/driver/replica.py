@@ -17,7 +17,6 @@ from coxless.training.group.crew_interface import CrewLike
 from coxless.training.health.monitor import Monitor
 from coxless.training.reports import Number
 from coxless.training.state.buffers import Snapshot
-from coxless.training.state.rollback import StepSnapshot
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
 
@@ -121,12 +120,12 @@ class Replica(Protocol):
         """
         return {}
 
-    def conclude(self, step: Step, snapshot: StepSnapshot, is_finite: bool) -> tuple[bool, dict[str, Any] | None]:
-        """End a step: make the model buffers equal, and compare the data source and `snapshot.settings()`.
+    def conclude(self, step: Step, before: Snapshot, is_finite: bool, value: Any) -> tuple[bool, list[Any]]:
+        """End a step: make the buffers equal that have changed since `before`, and compare the data source.
 
-        Return whether `is_finite` is true on all ranks, and the first rank's settings if any rank has other ones.
+        Return whether `is_finite` is true on all ranks, and each rank's `value`, as `gather` does.
         """
-        return is_finite, None
+        return is_finite, [value]
 
 
 class WholeReplica(Replica):

@@ -24,8 +24,7 @@ from coxless.training.sharded.scaling import GradientScale
 from coxless.training.sharded.siblings import Siblings
 from coxless.training.sharded.state import ShardedState
 from coxless.training.sharded.storage import ShardStorage
-from coxless.training.state.buffers import put_buffers
-from coxless.training.state.rollback import StepSnapshot
+from coxless.training.state.buffers import Snapshot, put_buffers
 from coxless.training.state.several import optimizers_of
 from coxless.training.state.training_state import TrainingState
 from coxless.training.step import Step
@@ -89,11 +88,11 @@ class ShardedReplica:
             self._overlaps = False  # the hooks would send the partial sums
         return combined
 
-    def conclude(self, step: Step, snapshot: StepSnapshot, is_finite: bool) -> tuple[bool, dict[str, Any] | None]:
+    def conclude(self, step: Step, before: Snapshot, is_finite: bool, value: Any) -> tuple[bool, list[Any]]:
         """End a step, usually with a single all-gather. Raises StateMismatchError if the ranks' data loaders differ."""
-        own = [is_finite, snapshot.settings_digest(), self._buffers.changed(snapshot.buffers.kept), step.samples]
+        own = [is_finite, value, self._buffers.changed(before), step.samples]
         place = f"the end of the step at position {step.position}, with step.positions = {step.positions}"
-        finite, settings, changed, samples = zip(*self._siblings.gather(place, own), strict=True)
+        finite, values, changed, samples = zip(*self._siblings.gather(place, own), strict=True)
         if len(sources := sorted(set(samples) - {""})) > 1:
             raise StateMismatchError(
                 f"the ranks of this replica load other samples at position {step.position}: {sources[0]}, and "
@@ -101,4 +100,4 @@ class ShardedReplica:
                 "stream by rank"
             )
         put_buffers(self._state.model, self._buffers.broadcast(changed, {}))
-        return all(finite), self._siblings.of_first(snapshot.settings()) if len(set(settings)) > 1 else None
+        return all(finite), list(values)

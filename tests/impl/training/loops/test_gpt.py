@@ -94,8 +94,13 @@ def test_with_one_rank_lost_and_one_killed_in_a_validation_the_gpt_trains_as_pla
 
 
 @pytest.mark.long
-def test_without_the_weights_of_its_micro_batches_the_gpt_trains_otherwise(tmp_path: Path) -> None:
+def test_without_the_weights_of_its_micro_batches_the_gpt_is_refused(tmp_path: Path) -> None:
     script = tmp_path / "gpt.py"
     script.write_text(SCRIPT.read_text(encoding="utf-8").replace(", weight=tokens_in", ""), encoding="utf-8")
-    distances = distances_through_two_kills(script, tmp_path)
-    assert all(distance > ROUNDING for distance in distances.values()), distances
+    command = [sys.executable, "-m", "coxless", "run", "--ranks", "1", script, "--updates", "2"]
+    environment = os.environ | {"TMPDIR": str(tmp_path)}
+    done = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=240, check=False
+    )
+    assert done.returncode
+    assert "position 0: the loss is a mean with ignored targets" in done.stderr

@@ -1,6 +1,7 @@
 """Buffers, modes, token weights and random draws give what plain torch gives, also through a death."""
 
 import copy
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -8,6 +9,7 @@ import torch
 from torch import nn
 
 import coxless
+from coxless.errors import LoopRuleError
 from coxless.training import DataParallel, DivergedError, shard
 from coxless_traces.testkit import kill_at
 from tests.impl.training.loops.returning import assert_close, dies, job, loop
@@ -160,7 +162,7 @@ def test_a_buffer_may_have_another_shape_only_at_the_average(store):
     assert job(store, 2, script, returns=False) == [[39.0]] * 2
 
 
-def test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_overruled_with_the_buffers(store):
+def test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_refused_with_the_buffers(store):
     def script(crew):
         model, optimizer = normalized()
         for count, step in enumerate(DataParallel(crew, model, optimizer, timeout=TIMEOUT).steps(4)):
@@ -170,7 +172,8 @@ def test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_overrul
             dies(crew, 1, when=step.position == 1)
         return digest(model)
 
-    assert len(set(job(store, 2, script))) == 1
+    with pytest.raises(LoopRuleError, match="'lr' of parameter group 0 differs"):
+        job(store, 2, script)
 
 
 def test_a_frozen_norm_stays_in_eval_mode_on_a_rank_that_comes_back(store):
@@ -246,14 +249,17 @@ def test_micro_batches_with_a_weight_give_the_mean_over_all_tokens_through_a_dea
     assert_close(job(store, 3, script, returns=False), (model.state_dict(), loss.item()))
 
 
-@pytest.mark.parametrize(("weight", "warnings"), [(None, 0), (0, 0), (12, 0), (17, 1)])
-def test_micro_batches_by_rows_under_another_weight_are_told_before_any_death(store, caplog, weight, warnings):
-    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
-    for step in trainer.steps(2):
+@pytest.mark.parametrize("weight", [None, 0, 12, 17])
+def test_micro_batches_by_rows_under_another_weight_are_refused_before_any_death(store, weight):
+    def body(step):
         for rows in step.micro_batches(rows_at(step.position), 100):
             loss_of(trainer.model, rows).backward()
         step.weight = step.weight if weight is None else weight
-    assert caplog.text.count("micro_batches() weights its pieces by their rows") == warnings
+
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
+    with pytest.raises(LoopRuleError, match="weights its pieces by their rows") if weight == 17 else nullcontext():
+        loop(trainer, 2, body)
+    assert trainer.position == (0 if weight == 17 else 2)
 
 
 @pytest.mark.parametrize("weight", [3, lambda _: -1, lambda _: float("nan"), lambda _: None, lambda rows: rows])

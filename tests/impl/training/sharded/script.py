@@ -183,6 +183,7 @@ with crew:
     optimizer, scheduler = task.optimizer_of(model, OPTIONS)
     saving = {"checkpoint": FOLDER / "checkpoints", "every": 4, "keep": OPTIONS["keep"]} if "keep" in OPTIONS else {}
     timeout = timedelta(seconds=OPTIONS.get("timeout", 60))
+    saving["allow_gradient_changes"] = any(each.get("kind") == "nan" for each in OPTIONS.get("faults", ()))
     trainer = DataParallel(
         crew, model, optimizer, scheduler, observer=observe, bucket_bytes=256, timeout=timeout, **saving
     )

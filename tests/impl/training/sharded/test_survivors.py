@@ -102,11 +102,11 @@ def test_nan_in_one_shard_is_retried_and_then_skipped_in_all_shards(job):
 
 
 @pytest.mark.long
-def test_a_rate_that_one_rank_sets_gives_way_to_that_of_the_first(job):
+def test_a_rate_that_one_rank_sets_is_refused_before_its_update(job):
     faults = [{"place": "end of the body", "rank": 1, "at": 2, "kind": "rate"}]
-    assert job.run(faults=faults, steps=4) == [0, 0]
-    assert "all take those of the first rank of their replica" in job.output
-    job.check()
+    assert all(job.run(faults=faults, steps=4))
+    assert "position 2: 'lr' of parameter group 0 differs between rank 0 and rank 1 of a replica" in job.output
+    assert len(job.notes("applied", replica=0, rank=0)) == 2
 
 
 @pytest.mark.long

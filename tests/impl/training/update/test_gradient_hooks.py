@@ -157,10 +157,11 @@ def test_stacked_weights_whose_gradients_share_a_storage_are_not_blamed_on_the_l
 
 
 @pytest.mark.parametrize("growing", [False, True])
-def test_a_loop_body_that_does_change_gradients_is_told_so_once(store, caplog, growing):
+def test_a_hook_that_changes_gradients_which_are_sent_already_is_told_so_once(store, caplog, growing):
     def clipped(model, x, position, rank):
+        hook = model[0].register_post_accumulate_grad_hook(lambda _: nn.utils.clip_grad_value_(model, 0.01))
         backward(model[: 3 if growing and position < 2 else EXPERTS], x)
-        nn.utils.clip_grad_value_(model.parameters(), 0.01)
+        hook.remove()
 
     assert trained(store, clipped)[-1] == 0
     assert caplog.text.count(BLAME) == 2  # by each rank

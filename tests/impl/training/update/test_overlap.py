@@ -39,7 +39,9 @@ def backward(model: nn.Module, step: Step, rows: torch.Tensor) -> None:
     loss_of(model, rows).backward()
 
 
-def trained(store: Any, body: Body, *, size: int = 2, odd: Body | None = None) -> tuple[list[Trained], list[Any]]:
+def trained(
+    store: Any, body: Body, *, size: int = 2, odd: Body | None = None, **options: Any
+) -> tuple[list[Trained], list[Any]]:
     """Trains with a bucket for each parameter.
 
     Args:
@@ -47,6 +49,7 @@ def trained(store: Any, body: Body, *, size: int = 2, odd: Body | None = None) -
         body: The loop body.
         size: The number of ranks.
         odd: The loop body of the last rank.
+        options: For `DataParallel`.
 
     Returns:
         The ranks, and the events of the last step on rank 0: "bucket" for each one that it sends, and "body" at the
@@ -63,7 +66,7 @@ def trained(store: Any, body: Body, *, size: int = 2, odd: Body | None = None) -
                 told.append(name)
 
         trainer = DataParallel(
-            Crew(harbour, number), model, optimizer, timeout=TIMEOUT, bucket_bytes=32, observer=observe
+            Crew(harbour, number), model, optimizer, timeout=TIMEOUT, bucket_bytes=32, observer=observe, **options
         )
         run = Trained(number, trainer)
         for step in trainer.steps(TOTAL):
@@ -123,7 +126,7 @@ def test_a_gradient_that_the_loop_body_changes_is_sent_as_it_is_in_the_end(store
             assert parameter.grad is not None
             parameter.grad /= 2
 
-    runs, _ = trained(store, backward, odd=halved)
+    runs, _ = trained(store, backward, odd=halved, allow_gradient_changes=True)
     assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
 
 
@@ -143,7 +146,7 @@ def test_a_gradient_that_is_changed_behind_its_version_is_sent_as_it_is_in_the_e
         for parameter in model.parameters() if step.position >= 3 else ():
             halve(parameter.grad)
 
-    runs, _ = trained(store, backward, odd=halved_from_the_fourth_step_on)
+    runs, _ = trained(store, backward, odd=halved_from_the_fourth_step_on, allow_gradient_changes=True)
     assert [run.positions for run in runs] == [list(range(TOTAL))] * 2
 
 

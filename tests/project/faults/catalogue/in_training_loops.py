@@ -115,7 +115,7 @@ FAULTS: tuple[Fault, ...] = (
     Fault("training.update.averager:Averager.sync_buffers",
         "len({each.settings for each in rows}) == 1", "True",
         "a rank that came back updates with another learning rate",
-        (f"{HABITS}test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_overruled_with_the_buffers",)),
+        (f"{HABITS}test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_refused_with_the_buffers",)),
     Fault("training.driver.attempt:Attempt._on_shared_buffers",
         "replaced = own.changed()", "pass",
         "after once(), the loop body sums the buffers of the lowest rank", (OWN_BUFFERS,)),
