@@ -21,7 +21,8 @@ import numpy as np
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 
-from coxless.savepoints._internal.introspection.libraries import belongs_to_process, is_machinery
+from coxless._internal.introspection.packages import belongs_to_process
+from coxless.savepoints._internal.introspection.libraries import is_machinery
 from coxless.savepoints._internal.pytorch.switches import Switch
 
 ATOMS = frozenset({type(None), bool, int, float, str})

@@ -1,8 +1,6 @@
 """What is known about libraries: whose code is the script's, and which objects and attributes are the process's own."""
 
-import functools
 import sys
-import sysconfig
 import traceback
 from collections.abc import Collection, Mapping
 from itertools import dropwhile
@@ -11,28 +9,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coxless._internal.introspection.frames import package_of, stack
-from coxless.savepoints._internal.introspection.started import SITE_FOLDERS, started_packages
+from coxless._internal.introspection.packages import HANDLES, LIGHTNING, REPORTERS, in_packages, is_installed
+from coxless.savepoints._internal.introspection.started import started_packages
 
-_LIGHTNING = ("lightning.pytorch", "lightning.fabric", "pytorch_lightning", "lightning_fabric")
-_REPORTERS = frozenset(
-    {"logging", "loguru", "structlog", "tqdm", "rich", "progressbar", "alive_progress", "matplotlib"}
-    | {"wandb", "mlflow", "tensorboard", "tensorboardX", "comet_ml", "neptune", "clearml", "aim", "trackio", "swanlab"}
-    | {"torch.utils.tensorboard", "torch.profiler", "torch.autograd.profiler", "accelerate.tracking"}
-    | {"accelerate.logging", "transformers.integrations.integration_utils"}
-    | {f"{each}.{part}" for each in _LIGHTNING for part in ("loggers", "profilers", "callbacks.progress")}
-)
-_HANDLES = frozenset(
-    {"threading", "_thread", "weakref", "socket", "subprocess", "filelock", "psutil", "multiprocessing.synchronize"}
-    | {"multiprocessing.pool", "multiprocessing.context", "concurrent.futures.thread", "concurrent.futures.process"}
-    | {"torch.utils.hooks", "torch.cuda.streams", "torch.distributed.distributed_c10d", "torch.distributed.device_mesh"}
-    | {"sqlalchemy"}
-    | {"requests", "urllib3", "httpx", "aiohttp", "grpc", "boto3", "botocore", "fsspec", "s3fs", "huggingface_hub"}
-)
 _FRAMEWORKS = frozenset(
     {"coxless", "coxless_traces", "torch", "torchdata", "torchvision", "numpy", "pandas", "accelerate", "datasets"}
     | {"transformers", "tokenizers", "lightning", "pytorch_lightning", "lightning_fabric", "deepspeed", "_pytest"}
@@ -40,7 +23,7 @@ _FRAMEWORKS = frozenset(
 _MACHINERY = frozenset(
     {"coxless", "coxless_traces", "torch", "numpy", "_pytest", "accelerate.state"}
     | {"tokenizers", "pyarrow", "datasets.table", "triton", "litdata.streaming.item_loader"}
-    | {f"{each}.{part}" for each in _LIGHTNING for part in ("trainer", "loops", "strategies", "plugins", "connector")}
+    | {f"{each}.{part}" for each in LIGHTNING for part in ("trainer", "loops", "strategies", "plugins", "connector")}
     | sys.stdlib_module_names
 )
 _DATA = frozenset(
@@ -51,7 +34,6 @@ _DATA = frozenset(
     | {"torch.distributed.algorithms.model_averaging", "graphlib", "xml.etree.ElementTree", "email.message"}
 )
 """The parts of `_MACHINERY` whose objects hold a script's state."""
-_INSTALLED = (sysconfig.get_path("stdlib"), "<frozen")
 
 WRAPPERS = frozenset({"torch.nn.parallel", "torch.distributed", "torch._dynamo", "torch.jit", "torch.fx"})
 
@@ -65,32 +47,10 @@ class Without(NamedTuple):
     """The owner itself stands earlier among them, and its other attributes are watched nevertheless."""
 
 
-def in_packages(module: object, packages: Collection[str]) -> bool:
-    return not _with_parents(str(module)).isdisjoint(packages)
-
-
-@functools.cache
-def _with_parents(module: str) -> frozenset[str]:
-    parts = module.split(".")
-    return frozenset(".".join(parts[:count]) for count in range(1, len(parts) + 1))
-
-
-def is_reporter(module: str) -> bool:
-    """Whether a module belongs to a logger, a progress bar or an experiment tracker."""
-    return in_packages(module, _REPORTERS)
-
-
-def belongs_to_process(cls: type) -> bool:
-    """Whether results do not depend on its instances: loggers, progress bars, locks, threads, groups and clients."""
-    if any(in_packages(base.__module__, _REPORTERS) for base in cls.__mro__):
-        return not issubclass(cls, nn.Module)
-    return in_packages(cls.__module__, _HANDLES) and not cls.__name__.endswith("Work")  # A Work holds a result.
-
-
 def is_machinery(cls: type) -> bool:
     """Whether its instances are immutable, hold only caches, or have state that `track` restores or asks for."""
     if issubclass(cls, Optimizer):
-        return any(in_packages(each.__module__, WRAPPERS | {"accelerate", *_LIGHTNING}) for each in cls.__mro__)
+        return any(in_packages(each.__module__, WRAPPERS | {"accelerate", *LIGHTNING}) for each in cls.__mro__)
     if issubclass(cls, torch.optim.lr_scheduler.LRScheduler):  # torch's own methods cover all attributes
         return all(in_packages(getattr(cls, name).__module__, {"torch"}) for name in ("state_dict", "load_state_dict"))
     if issubclass(cls, DataLoader | bytearray | torch.Tensor | np.ndarray):
@@ -101,7 +61,7 @@ def is_machinery(cls: type) -> bool:
 def is_framework(namespace: Mapping[str, Any]) -> bool:
     """Whether the globals of this module are known to keep no state of the script's."""
     package = package_of(namespace)
-    return any(package in each for each in (_FRAMEWORKS, _REPORTERS, _HANDLES, _MACHINERY))
+    return any(package in each for each in (_FRAMEWORKS, REPORTERS, HANDLES, _MACHINERY))
 
 
 def is_script(namespace: Mapping[str, Any], home: str) -> bool:
@@ -112,12 +72,6 @@ def is_script(namespace: Mapping[str, Any], home: str) -> bool:
     if is_framework(namespace):
         return False
     return not is_installed(namespace) or package in started_packages()
-
-
-def is_installed(namespace: Mapping[str, Any]) -> bool:
-    """Whether the module with these globals lies in the standard library or in `site-packages`."""
-    file = str(namespace.get("__file__", ""))
-    return file.startswith(_INSTALLED) or any(each in file for each in SITE_FOLDERS)
 
 
 def script_frames() -> list[FrameType]:

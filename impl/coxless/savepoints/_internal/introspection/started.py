@@ -8,7 +8,8 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 
-SITE_FOLDERS = ("site-packages", "dist-packages")
+from coxless._internal.introspection.packages import SITE_FOLDERS
+
 _DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Lambda)
 
 

@@ -19,8 +19,9 @@ import xxhash
 from torch import Tensor
 
 from coxless._internal.introspection.frames import module_of
+from coxless._internal.introspection.packages import is_installed
 from coxless._internal.trees.checksum import checksum
-from coxless.savepoints._internal.introspection.libraries import is_installed, is_script, script_frames
+from coxless.savepoints._internal.introspection.libraries import is_script, script_frames
 from coxless.savepoints.inferred_state.script.flow import flow_of
 from coxless.savepoints.inferred_state.script.frame_variables import loop_targets, read
 from coxless.savepoints.inferred_state.script.liveness import targets_at

@@ -10,9 +10,10 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from coxless._internal.introspection.bytecode import assignments
+from coxless._internal.introspection.packages import in_packages
 from coxless._internal.pytorch.private import MODULE_CACHES, OPTIMIZER_CACHES
 from coxless.savepoints._internal.introspection.kinds import has_dict
-from coxless.savepoints._internal.introspection.libraries import WRAPPERS, in_packages, is_subclass
+from coxless.savepoints._internal.introspection.libraries import WRAPPERS, is_subclass
 
 _OF_A_MODULE = frozenset(vars(nn.Module())) - {"training"} | {
     *MODULE_CACHES,

@@ -6,7 +6,7 @@ from types import FrameType
 from typing import Any
 
 from coxless._internal.introspection.frames import frames_between, line_of, module_of
-from coxless.savepoints._internal.introspection.libraries import is_reporter
+from coxless._internal.introspection.packages import is_reporter
 
 
 class Callers:
