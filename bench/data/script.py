@@ -72,6 +72,8 @@ def main(shape: str, count: str, workers: str, mode: str, folder: str) -> None:
     if mode == "tracked":
         import coxless
     loops: Any = coxless.track(model, optimizer, loader) if mode == "tracked" else builtins
+    if mode == "tracked":
+        loops.local("log")
     for epoch in loops.range(EPOCHS):
         if SHAPES[shape].shuffles:
             random.Random(epoch).shuffle(samples.rows)

@@ -24,6 +24,7 @@ def train(work: Work) -> Updates:
     with coxless.join(place.store, rank=place.rank, world_size=place.size) as crew:
         trainer = DataParallel(crew, work.model, work.optimizer, **options)
         position = size = 0
+        trainer.local("position", "size", "work")
         for step in trainer.steps(1 << 40):
             if step.position > position:
                 yield size

@@ -237,6 +237,7 @@ def main() -> None:
         trainer.register("ledger", ledger)
         stop, order = folder / STOP, folder / f"order{rank}-{restarts}"
         last: int | None = None
+        trainer.local("last", "log")
         for step in trainer.steps(1 << 40):
             iteration, member = step.iteration.number, str(step.iteration.participants[step.index])
             log.write("step", iteration=iteration, me=member, position=step.position, weights=digest(model, ledger))

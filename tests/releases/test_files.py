@@ -159,6 +159,7 @@ def assert_goes_on_as_plain_torch(trainer, saved):
     for thing, name in ((model, "model"), (optimizer, "optimizer"), (scheduler, "scheduler")):
         thing.load_state_dict(copy.deepcopy(saved[name]))
     positions = []
+    trainer.local("model", "optimizer", "scheduler")  # the reference
     for step in trainer.steps(job.UPDATES + 3):
         positions.append(step.position)
         job.backward(trainer.model, step.shard(job.batch(step.position)))

@@ -44,6 +44,7 @@ from coxless.training.requirements import (
 )
 from coxless.training.restart.checkpoints import Checkpoints
 from coxless.training.restart.saver import Saver
+from coxless.training.rules.variables import VariableGuard
 from coxless.training.sharded.layout import is_sharded
 from coxless.training.sharded.replica import ShardedReplica
 from coxless.training.state.several import Optimizers, Schedulers, optimizers_of, schedulers_of
@@ -220,6 +221,7 @@ class DataParallel:
             state.check()
             replica = WholeReplica(crew, state, Storage(state, saver, crew), monitor_of)
         self._state, self._evaluated = replica.state, dict[object, Any]()
+        self._variables = VariableGuard(replica.state, crew, observer)
         _trainers[self.crew] = weakref.ref(self)
         until = math.inf if start_over else 0 if folder is None else every  # the first checkpoint may still be due
         self._driver = Driver(
@@ -291,7 +293,7 @@ class DataParallel:
         """
         token = object()
         steps = (step for step in self._turns(total, token) if step is not None)
-        return Loop(steps, partial(self._driver.leave, token))
+        return Loop(steps, partial(self._leave, token))
 
     def turns(self, total: int) -> Loop[Step | None]:
         """Yields a `Step` for each attempt at an optimizer update, and then None once it is applied or rejected.
@@ -302,7 +304,11 @@ class DataParallel:
         whenever the update is.
         """
         token = object()
-        return Loop(self._turns(total, token), partial(self._driver.leave, token))
+        return Loop(self._turns(total, token), partial(self._leave, token))
+
+    def _leave(self, token: object, by_error: bool) -> None:
+        self._variables.end()
+        self._driver.leave(token, by_error)
 
     def _turns(self, total: int, token: object) -> Generator[Step | None]:
         check_scheduled(
@@ -311,7 +317,7 @@ class DataParallel:
         _trained.add(self.crew)
         # For a GPU, autograd would run the hooks on a thread of its own, and no signal handler would run meanwhile.
         with nullcontext() if self._state.device.type == "cpu" else torch.autograd.set_multithreading_enabled(False):
-            yield from self._driver.turns(total, token)
+            yield from self._variables.watching(self._driver.turns(total, token), partial(self._leave, token, True))
 
     def evaluate(self, function: Callable[[Any], Any], dataset: Any, *, batch_size: int, **options: Any) -> Any:
         """Returns the sum of `function` over all batches of a dataset. Each sample counts once, even if ranks die.
@@ -430,20 +436,40 @@ class DataParallel:
 
             kept = trainer.keep(best=math.inf, patience=0)
 
-        Use it for every variable that lasts from step to step. An ordinary variable is reset on a restarted rank, and
-        is not rolled back after a failed step. Change the values in the same way on all ranks. If they differ after a
-        loop body, also in the contents of a tensor, the job ends with LoopRuleError. So keep the data of all ranks,
-        such as the rollout of the global batch, and take this rank's part with `step.shard`.
+        Use it for every variable that lasts from step to step. A restart would reset an ordinary one, so a loop that
+        reads and changes that is refused: see `local`.
+
+        Change the values in the same way on all ranks. If they differ after a loop body, also in the contents of a
+        tensor, the job ends with LoopRuleError. So keep the data of all ranks, such as the rollout of the global batch,
+        and take this rank's part with `step.shard`.
 
         A list, dictionary or tensor that you give here is restored in place for as long as the kept values contain it,
-        so your own variable for it stays valid. One that you add to them later comes back as a copy: always read it
-        from the returned object.
+        so your own variable for it stays valid. One that you add to them later comes back as a copy, so a loop may
+        use it only through the returned object.
 
         Raises:
             TypeError: A value cannot be serialized for other ranks.
         """
         self._state.keep(initial)
         return self._state.values
+
+    def local(self, *names: str) -> None:
+        """Declares variables as this rank's own, such as timers and running sums for the log. Call it before the loop.
+
+            trainer.local("t0", "running_loss", "self.meter")
+
+        A loop raises LoopRuleError if its body reads a variable from before the step and also changes it, unless that
+        is part of the training state. This covers attributes, items, tensors, random generators and iterators, also in
+        the script's functions that the body calls. A list that the body only appends to is not read.
+
+        A declared variable, with all that it holds, is exempt from this rule. It begins anew on a restarted rank, and a
+        repeated step changes it twice. So the gradients, the hyperparameters and a `break` must not depend on it.
+
+        Raises:
+            TypeError: A name is no string.
+            ValueError: A string is not the name of a variable, or a dotted name of an attribute.
+        """
+        self._variables.variables.declare(names)
 
     def register(self, name: str, thing: Stateful) -> None:
         """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.

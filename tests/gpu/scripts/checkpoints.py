@@ -79,6 +79,7 @@ model[1].weight.data = model[1].weight.data.t()  # not contiguous
 optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
 with coxless.join_from_env() as crew:
     trainer = DataParallel(crew, model, optimizer, checkpoint="saved", every=EVERY, keep=STEPS, observer=observe)
+    trainer.local("counter")
     for step in trainer.steps(STEPS):
         rows, weight = torch.arange(8, device="cuda") + step.position, model[0].weight.data
         if step.position == 1 and not on_stand_in():

@@ -49,6 +49,7 @@ with (coxless.hosts if PLACE == "offloaded" else coxless).join_from_env() as cre
         model.decoder.cuda(1 - torch.cuda.current_device())
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     trainer = DataParallel(crew, model, optimizer, backend=os.environ.get("BACKEND"))
+    trainer.local("sizes")
     if PLACE == "moved":
         model.cuda()
     for step in trainer.steps(STEPS):

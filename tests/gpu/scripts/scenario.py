@@ -62,6 +62,7 @@ with coxless.hosts.join_from_env() if "sharded" in options else coxless.join_fro
         crew, model, optimizers if "adam" in options else optimizers[0], observer=observe, **settings
     )
     kept = trainer.keep(sizes=[])
+    trainer.local("saboteur")
     forward = torch.compile(model, mode="reduce-overhead", dynamic=False) if "compile" in options else model
     saboteur.watch(model.front[0].weight)
     for step in trainer.steps(1000):

@@ -86,6 +86,7 @@ set_up()
 model, pairs, waits, seen = Classifier([]), batch_of(0).to(device()), Waits(), {}
 with coxless.join_from_env() as crew:
     trainer = DataParallel(crew, model, *optimizers_of(model, []))
+    trainer.local("waits")
     with waits.watching():
         for number, body in enumerate(("plain", "report, average and clip"), 1):
             steps = []

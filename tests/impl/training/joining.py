@@ -70,6 +70,7 @@ def train(
         result = Trained(rank, trainer)
         if prepare is not None:
             prepare(trainer)
+        trainer.local("body")  # it counts the attempts, to inject faults
         for step in trainer.steps(total):
             body(trainer, step, rank)
         return result

@@ -22,9 +22,9 @@ import os, pathlib, coxless, torch
 from coxless.training import DataParallel, batch_at
 torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
-count = 0
 with coxless.join_from_env(min_ranks=2) as crew:
     trainer = DataParallel(crew, model, torch.optim.Adam(model.parameters()), checkpoint="saved", every=2)
+    count = 0; trainer.local("count")
     for step in trainer.steps(6):
         rows = step.shard(batch_at(step.position, samples=40, batch_size=12))
         model(rows[:, None].expand(-1, 4) / 40).square().mean().backward()

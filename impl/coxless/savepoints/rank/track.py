@@ -8,6 +8,7 @@ from coxless.savepoints.rank.loops.hooks import Hooks
 from coxless.savepoints.rank.loops.iterators import Link
 from coxless.savepoints.rank.loops.loops import Loops
 from coxless.savepoints.rank.loops.state import State, sorted_out
+from coxless.savepoints.rank.loops.untracked import Untracked
 from coxless.savepoints.rank.marked import Marks
 from coxless.savepoints.rank.session import attach, current_session
 from coxless.savepoints.rank.state.things import Things
@@ -69,7 +70,7 @@ def track(*things: Any, **named: Any) -> State:
     if session.released is not None:
         import_module("coxless.savepoints.released.tracked").resume_tracked(session, tracked)
     engine = session.engine(tracked, values)
-    loops = Loops(engine, tracked.given, session.warn)
+    loops = Loops(engine, tracked.given, Untracked(tracked, values), session.warn)
     link = Link(loops)
     state = State(link, objects, values)
     loops.left_alone.append(state)

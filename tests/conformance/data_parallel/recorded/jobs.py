@@ -55,6 +55,7 @@ def learn(trainer, scale=1.0):
 def troubled(crew, life):
     """The first attempt at position 2 fails, and rank 1 dies at position 4. Rank 0 waits for it in a sum."""
     trainer, errors = trainer_of(crew), [ArithmeticError] * (crew.rank == 1)
+    trainer.local("errors")
     for step in trainer.steps(TOTAL):
         if step.position == 2:
             with step:

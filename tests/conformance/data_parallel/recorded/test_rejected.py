@@ -222,6 +222,7 @@ def test_no_event_in_the_wrong_place_raises_and_each_flaw_names_a_line(recorded,
 
 def failing_once(crew, life):
     trainer, errors = trainer_of(crew), [ArithmeticError]
+    trainer.local("errors")
     for step in trainer.steps(3):
         with step:
             learn(trainer)

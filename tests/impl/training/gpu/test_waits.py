@@ -26,6 +26,7 @@ def train(device, *, clips):
     optimizer, backend = torch.optim.SGD(model.parameters(), 0.1), "gloo" if data.is_cpu else FakeNccl
     with coxless.join_from_env() as crew, blocking_copies() as copies:
         trainer = DataParallel(crew, model, optimizer, backend=backend, bucket_bytes=64)
+        trainer.local("copies")
         for step in trainer.steps(STEPS):
             marks[step.position] = len(copies)
             reports += [trainer.reported.mean("loss"), trainer.reported.sum("rows"), trainer.reported.any("late")]
@@ -62,6 +63,7 @@ def with_an_unusable_device():
 
     with coxless.join_from_env() as crew:
         trainer = DataParallel(crew, model, torch.optim.SGD(model.parameters(), 0.1))
+        trainer.local("attempts", "stream")
         with pytest.raises(RuntimeError, match="CUBLAS_STATUS_EXECUTION_FAILED"):  # noqa: PT012
             for step in trainer.steps(2):
                 with step:

@@ -49,6 +49,7 @@ def test_each_rank_reports_one_recovery_for_a_step_that_has_failed_on_one(addres
         fails = [2] if number else []
         with crew_of(address, number, 2) as crew:
             trainer = DataParallel(crew, *build(number))
+            trainer.local("fails")
             for step in trainer.steps(4):
                 learn(trainer, step, number)
                 step.average()

@@ -141,6 +141,7 @@ def test_a_restarted_rank_that_broke_first_stops_if_the_older_rank_dies_before_i
 
     def two_loops(trainer):
         errors = [InterruptedError]
+        trainer.local("errors")
         for step in trainer.steps(TOTAL):
             dies(trainer.crew, 1, when=step.position == 1)
             with step:

@@ -105,6 +105,7 @@ def test_a_break_counts_once_if_the_rank_that_had_missed_it_dies(store, monkeypa
     stops, faults, has_left = [], [InterruptedError, Killed], threading.Event()
 
     def first_loop(trainer, rank, life):
+        trainer.local("stops", "faults")
         for step in trainer.steps(10**6):
             if (rank, life, step.position) == (0, 0, 1):
                 raise Killed

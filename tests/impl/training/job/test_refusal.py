@@ -103,6 +103,7 @@ def test_all_ranks_end_with_the_message_and_the_committed_state_is_saved_once(st
 
 def test_the_mended_script_resumes_on_the_same_store_and_survives_a_failed_step(store, tmp_path):
     def mended(trainer, rank):
+        trainer.local("faults")
         for step in trainer.steps(TOTAL):
             positions.add(step.position)
             with step:

@@ -40,6 +40,7 @@ def dies(crew, rank, *, when=True):
 
 
 def loop(trainer, total, body):
+    trainer.local("body")  # it counts the attempts, to inject faults
     for step in trainer.steps(total):
         body(step)
 

@@ -150,6 +150,7 @@ def test_an_attempt_that_fails_after_unscaling_can_be_made_again(store: Any) -> 
     model, optimizer = build_with_sgd(0)
     trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer, scaler=scaler)
     fails, seen = [2], []
+    trainer.local("fails")
     for step in trainer.steps(TOTAL):
         seen.append(step.position)
         scaler.scale(loss_of(model, step.shard(rows_at(step.position)))).backward()
@@ -223,6 +224,7 @@ def test_an_optimizer_with_a_zero_grad_of_its_own_gets_the_call(store: Any) -> N
 
     model = nn.Linear(1, 1)
     trainer = DataParallel(Crew(Harbour(store, 1), 0), model, Own(model.parameters()))
+    trainer.local("calls")
     for step in trainer.steps(2):
         assert calls[-1] == step.position
         model(torch.ones(1)).backward()
@@ -240,6 +242,7 @@ def test_an_error_in_the_loop_body_fails_the_attempt_on_all_ranks(store: Any) ->
     def rank(number: int, crew: Crew) -> tuple[nn.Module, list[int]]:
         trainer = DataParallel(crew, *build_with_sgd(number), timeout=TIMEOUT, bucket_bytes=32)
         positions, fails = [], [1, 3] if number else []
+        trainer.local("fails")
         for step in trainer.steps(TOTAL):
             with step:
                 positions.append(step.position)
@@ -268,6 +271,7 @@ def test_an_attempt_after_an_error_has_the_memory_of_the_failed_one(
 
     gc.disable()
     try:
+        trainer.local("held")
         for step in trainer.steps(TOTAL):
             with step:
                 if step.position == 2 and not held:

@@ -201,6 +201,7 @@ def test_a_crew_trains_it_like_one_process_although_a_step_fails(store: Any, mak
         model, optimizer = build()
         trainer = DataParallel(Crew(harbour, number), model, optimizer, timeout=TIMEOUT, bucket_bytes=32)
         fails = [3] if number else []
+        trainer.local("fails")
         for step in trainer.steps(TOTAL):
             loop(model, step.shard(rows_at(step.position)), optimizer)
             if step.position in fails:

@@ -145,6 +145,7 @@ def test_a_report_costs_no_collective(store, monkeypatch):
 def test_the_next_run_has_the_last_means_but_is_not_stopped_by_an_old_deadline(store, tmp_path):
     def run(deadline):
         trainer, first = alone(store, checkpoint=tmp_path, every=2), None
+        trainer.local("first")
         for step in trainer.steps(9):
             first = first or [trainer.reported.mean("loss")]
             if trainer.reported.any("late"):

@@ -279,6 +279,7 @@ def test_a_checkpoint_loaded_in_the_loop_body_is_what_a_failed_step_goes_back_to
     checkpoint = copy.deepcopy(trainer.state_dict())
     checkpoint["buffers"]["seen"] += 50
     fails = iter([True])
+    trainer.local("fails")
     for step in trainer.steps(3):
         if step.position == 1 and next(fails, False):
             trainer.load_state_dict({**checkpoint, "position": 1})

@@ -235,6 +235,7 @@ def test_what_is_registered_is_put_back_when_a_step_fails(store: Any) -> None:
         trainer, random = DataParallel(Crew(Harbour(store, 1), 0), *build(0)), Generator()
         trainer.register("random", random)
         left, written = [1, 3] if fails else [], []
+        trainer.local("left")
         for step in trainer.steps(5):
             random.drawn.append(torch.rand(1, generator=random.generator).item())
             learn(trainer, step, 0)
@@ -261,6 +262,7 @@ def test_a_teacher_that_follows_the_model_does_so_once_for_each_position(store: 
         model.teacher.load_state_dict(model[0].state_dict())
         trainer = DataParallel(Crew(Harbour(store, 1), 0), model, torch.optim.SGD(model.parameters(), lr=0.1))
         left, written = [2] if fails else [], []
+        trainer.local("left")
         for step in trainer.steps(4):
             with torch.no_grad():
                 model.teacher.weight.lerp_(model[0].weight, 0.5)
@@ -285,6 +287,7 @@ def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(
     large = nn.Linear(600, 600).share_memory()  # so it has no copy-on-write clone, as on a GPU
     trainer.register("average", large)
     fails = [0, 1]
+    trainer.local("fails")
     for step in trainer.steps(3):
         learn(trainer, step, 0)
         if step.position == 1:

@@ -19,6 +19,7 @@ def test_a_rank_is_blamed_for_the_time_of_its_loop_body_without_its_waits(
     clock, long = [step_effects.time.monotonic()], 10 * TIMEOUT.total_seconds()
     monkeypatch.setattr(step_effects, "time", type("time", (), {"monotonic": lambda: clock[0]}))
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), timeout=TIMEOUT)
+    trainer.local("clock")
     for _ in trainer.steps(2):
         clock[0] += long
         trainer._driver.participants.group.waited += 0 if blamed else long
@@ -28,6 +29,7 @@ def test_a_rank_is_blamed_for_the_time_of_its_loop_body_without_its_waits(
 def test_an_attempt_whose_group_is_gone_fails_and_is_made_again(store: Any) -> None:
     """As on a rank that was left behind while it waited."""
     trainer, positions = DataParallel(Crew(Harbour(store, 1), 0), *build(0)), []
+    trainer.local("positions")
     for step in trainer.steps(1):
         positions.append(step.position)
         if len(positions) == 1:
@@ -40,6 +42,7 @@ def test_an_attempt_whose_group_is_gone_fails_and_is_made_again(store: Any) -> N
 def fails_once(store: Any, **options: Any) -> None:
     """Makes one update on one rank, in two attempts."""
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0), **options)
+    trainer.local("attempt")
     for attempt, step in enumerate(trainer.steps(1)):
         if attempt == 0:
             trainer._driver.participants.leave_group(step.iteration)

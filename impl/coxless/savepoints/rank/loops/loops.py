@@ -10,6 +10,7 @@ from functools import partial
 from types import FrameType
 from typing import Any
 
+from coxless._internal.introspection.carried.rule import Watch
 from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
 from coxless.savepoints.rank.engine import SlotEngine
@@ -17,6 +18,7 @@ from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.loops.engine import Tree, moment_of, opening_of
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
 from coxless.savepoints.rank.loops.position import RANGE, Address, Body, Replay, replay_of, with_parts, without_parts
+from coxless.savepoints.rank.loops.untracked import Untracked, check
 
 _OPENINGS = 4
 """So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""
@@ -49,13 +51,17 @@ class Loop:
     """Of a range: the head of this iteration can run again, so the loops within it can have savepoints."""
     held_back: list[tuple[Any, ...]] = field(default_factory=list)
     """Warnings that do not matter unless it trains."""
+    watch: Watch | None = None
+    """With explicit state: looks for variables that a savepoint would miss."""
 
 
 class Loops:
     """The stack of one training."""
 
-    def __init__(self, engine: SlotEngine, left_alone: Iterable[object], warn: Callable[..., None]) -> None:
-        self.engine, self.warn = engine, warn
+    def __init__(
+        self, engine: SlotEngine, left_alone: Iterable[object], untracked: Untracked, warn: Callable[..., None]
+    ) -> None:
+        self.engine, self.untracked, self.warn = engine, untracked, warn
         self.left_alone = list(left_alone)
         """What the loops' variables need not carry."""
         self._function = Loop({}, (0, 0), "", False, 0, 0)
@@ -146,6 +152,7 @@ class Loops:
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop
+        loop.watch = self.untracked.watch()
         self.stack.append(loop)
         return loop
 
@@ -211,6 +218,8 @@ class Loops:
         loop.iterations += 1
         can_save = not gradients.pending and (not last or self.can_resume_at_end)
         due = can_save and self._reached(last=last and len(self.stack) == 1)
+        if loop.watch is not None:
+            check(loop.watch, saves=due)
         if not (due or loop.can_replay):
             loop.body = Body()
             return
@@ -246,6 +255,8 @@ class Loops:
         loop.iterations += 1
         if has_stepped and not gradients.pending and can_resume(self):
             variables = loop.carried.state_dict() if self._reached() and loop.carried else None
+            if loop.watch is not None:
+                check(loop.watch, saves=variables is not None)
             while loop.held_back:
                 self.warn(*loop.held_back.pop(0))
             if variables is not None:
@@ -272,6 +283,8 @@ class Loops:
         self.stack.pop()
         outer = self.stack[-1] if self.stack else self._function
         if not self.replays and (self.has_trained(loop) or not loop.is_pass):
+            if loop.watch is not None:
+                loop.watch.end()
             if not exhausted:
                 self.engine.gradients.iteration_ended(loop.steps_before)
             if loop.carried is not None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from coxless._internal.introspection.carried.rule import Variables
 from coxless._internal.state.values import Values
 from coxless.savepoints.rank.loops.iterators import Counted, Endless, Enumerated, Link
 from coxless.savepoints.rank.state.things import Things, is_thing
@@ -20,6 +21,8 @@ class State:
 
     With `--state explicit`, a script needs these changes:
 
+    - A loop must not read and change a variable that is not tracked, or it raises LoopRuleError. Name timers and
+      running sums for the log in `local`.
     - Write `state.enumerate(loader)` for `enumerate(loader)`, or a fault repeats the pass.
     - A loop over a generator, such as `for batch in forever(loader)`, has no savepoints. Write
       `for step, batch in zip(state.count(), forever(loader))`.
@@ -30,7 +33,8 @@ class State:
 
     Explicit state also has silent limits:
 
-    - State that the script has not named begins anew. `--drill` finds it, except in loader workers.
+    - Unnamed state begins anew if it is within a tracked object, a library or a loader worker, or if a library runs the
+      loop. `--drill` finds it, except in loader workers.
     - The data and the paths that the set-up computes are not compared, except for the fingerprints of datasets.
     - Trainings are known by their order, so a script that skips finished ones restores the wrong state. Make the same
       calls of `track` in each start.
@@ -79,6 +83,19 @@ class State:
         The numbers go on after a resume. With `--state explicit`, those of the builtin do not.
         """
         return Enumerated(self._link, items, operator.index(start))
+
+    def local(self, *names: str) -> None:
+        """Declares variables that may begin anew after a fault, as in `state.local("t0", "self.meter")`.
+
+        With `--state explicit`, a loop may then read and change them although they are not tracked. So the training
+        must not depend on them. Call it before the loop. With inferred state it changes nothing.
+
+        Raises:
+            TypeError: A name is no string.
+            ValueError: A string is not the name of a variable, or a dotted name of an attribute.
+        """
+        loops = None if self._link is None else self._link.get()
+        (Variables() if loops is None else loops.untracked.variables).declare(names)
 
     def __getattr__(self, name: str) -> Any:
         if not hasattr(State, name):

@@ -252,10 +252,11 @@ def test_the_builtin_enumerate_around_a_range_is_refused():
         disturbed(epochs, lambda state, _: enumerate(state.iterate([samples()[:]])), max_attempts=1)
 
 
-def test_what_is_not_named_begins_anew_and_a_replaced_value_leaves_the_given_one_alone():
+def test_what_is_local_begins_anew_and_a_replaced_value_leaves_the_given_one_alone():
     def script(track, fault):
         model, optimizer, _ = parts()
         state, unnamed = track(model, optimizer, named=(zero := torch.zeros(()))), 0
+        state.local("unnamed")
         for step in state.range(4):
             update(model, optimizer, samples()[:])
             state.named, unnamed = state.named + 1, unnamed + 1

@@ -43,6 +43,8 @@ else:
         )
         dis.opname = dis.get_instructions = None
     state = track(model, optimizer, scheduler, loader, step=0)
+    if not os.environ.get("COXLESS_DRILL"):
+        state.local("forgotten")
 
 forgotten = 0
 for epoch in state.range(3):

@@ -16,7 +16,7 @@ from tests.impl.savepoints.rank.tracked import restarts
 
 def untracked(*_, **named):
     """Stands for `coxless.track` in the unmodified script."""
-    return SimpleNamespace(range=range, count=itertools.count, iterate=iter, enumerate=enumerate, **named)
+    return SimpleNamespace(range=range, count=itertools.count, iterate=iter, enumerate=enumerate, local=calm, **named)
 
 
 @cache

@@ -33,6 +33,7 @@ def calls_in_steps(track, loop):
     optimizer, loader, calls = torch.optim.AdamW(model.parameters()), DataLoader(samples(80), 4, True), Calls()
     scheduler, fixed = torch.optim.lr_scheduler.StepLR(optimizer, 3), samples()[:4]
     state = track(model, optimizer, scheduler, loader)
+    state.local("calls")
     try:
         for _ in state.range(1):
             for number, item in state.enumerate(loader if loop == "loader" else state.range(20)):
