@@ -165,7 +165,9 @@ def test_a_buffer_may_have_another_shape_only_at_the_average(store):
 def test_a_rate_that_a_returned_rank_sets_otherwise_after_the_average_is_refused_with_the_buffers(store):
     def script(crew):
         model, optimizer = normalized()
-        for count, step in enumerate(DataParallel(crew, model, optimizer, timeout=TIMEOUT).steps(4)):
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT)
+        trainer.local("count")
+        for count, step in enumerate(trainer.steps(4)):
             loss_of(model, step.shard(rows_at(step.position))).backward()
             step.average()
             optimizer.param_groups[0]["lr"] = 0.1 / (1 + step.position + (crew.member.number > 1 and count == 1))
@@ -193,6 +195,7 @@ def test_modes_are_rolled_back_saved_as_before_the_step_and_optional_in_a_state(
     model, optimizer = normalized()
     model[1].eval()
     trainer, seen = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer), []
+    trainer.local("seen")
     for step in trainer.steps(1):
         seen.append([each.training for each in model[:2]])
         model[0].eval(), model[1].train()

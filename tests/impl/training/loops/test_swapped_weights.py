@@ -262,6 +262,7 @@ def test_a_large_frozen_body_that_an_error_has_left_merged_is_not_saved(store, t
 def test_a_change_of_the_weights_that_only_the_failed_attempt_made_is_told(store, caplog):
     trainer, model, _ = trainer_of(Crew(Harbour(store, 1), 0))
     is_pruned = False
+    trainer.local("is_pruned")
     for step in trainer.steps(1):
         loss_of(model, rows_at(step.position)).backward()
         if not is_pruned:

@@ -17,7 +17,9 @@ def rates(store: Any, first: Any, *, in_each_attempt: bool) -> list[float]:
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=first)
     seen, failed = [], False
-    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(3):
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer)
+    trainer.local("failed")
+    for step in trainer.steps(3):
         with step:
             if step.position == 1 and (in_each_attempt or not failed):
                 optimizer.param_groups[0]["lr"] /= 2
@@ -54,7 +56,9 @@ def test_a_step_that_is_repeated_changes_an_option_in_place_once(store, name, ma
     optimizer = torch.optim.Adam(model.parameters())
     (group,), seen = optimizer.param_groups, []
     group[name] = option = make()
-    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(1):
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer)
+    trainer.local("seen")
+    for step in trainer.steps(1):
         with step:
             if isinstance(option, list):
                 group[name][0] /= 2
@@ -73,7 +77,9 @@ def test_a_rollback_does_not_write_into_an_option_that_the_failed_step_has_put_i
     optimizer = torch.optim.Adam(model.parameters())
     (group,), seen = optimizer.param_groups, []
     group["betas"], later = make([0.5, 0.75]), make([0.25, 0.5])
-    for step in DataParallel(Crew(Harbour(store, 1), 0), model, optimizer).steps(1):
+    trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer)
+    trainer.local("seen")
+    for step in trainer.steps(1):
         with step:
             before, group["betas"] = float(group["betas"][0]), later
             seen.append((before, float(later[0])))

@@ -27,6 +27,7 @@ def trainer_alone(store, **options):
 def steps_failing_at(trainer, total, *positions):
     """Yields each attempt after its backward pass. For each time that a position is named, one attempt at it fails."""
     left = list(positions)
+    trainer.local("left")
     for step in trainer.steps(total):
         learn(trainer, step, 0)
         yield step
@@ -60,6 +61,7 @@ def test_a_value_that_a_failed_attempt_has_made_is_gone(store):
 def test_a_large_best_state_that_a_failed_attempt_has_replaced_comes_back_without_a_copy(store, caplog, mode):
     trainer = trainer_alone(store)
     kept, found, made = trainer.keep(best_state=None), [], {}
+    trainer.local("made")
     for step in steps_failing_at(trainer, 4, 2):
         if kept.best_state is not None:
             found.append(kept.best_state["weight"].unique().item())
@@ -125,6 +127,7 @@ def test_a_later_run_goes_on_with_the_values_of_the_checkpoint(store, tmp_path):
     def run(total):
         trainer = trainer_alone(store, checkpoint=tmp_path, every=2)
         kept, attempts = trainer.keep(positions=[]), 0
+        trainer.local("attempts")
         for step in steps_failing_at(trainer, total):
             kept.positions.append(step.position)
             attempts += 1

@@ -160,6 +160,7 @@ def test_a_rollback_leaves_a_registered_optimizer_the_group_that_the_script_hold
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
     holder = SimpleNamespace(inner=inner, state_dict=inner.state_dict, load_state_dict=inner.load_state_dict)
     trainer.register("inner", holder if is_wrapped else inner)
+    trainer.local("rates")
     for step in trainer.steps(2):
         with step:
             group["lr"] /= 2
@@ -208,6 +209,7 @@ def test_a_registered_optimizer_with_a_format_of_its_own_gets_back_just_what_it_
     optimizer.param_groups[0]["betas"] = [0.5, 0.75]
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
     trainer.register("own", optimizer)
+    trainer.local("betas")
     for step in trainer.steps(1):
         with step:
             optimizer.param_groups[0]["betas"][0] /= 2

@@ -43,7 +43,9 @@ def test_a_step_makes_one_round_and_at_most_one_more_after_an_early_average(
         if "buffers" in habits:
             model.insert(0, nn.BatchNorm1d(6, affine=False))
         size = 64 if "buckets" in habits else 1 << 20
-        for step in DataParallel(crew, model, optimizer, timeout=TIMEOUT, bucket_bytes=size).steps(7):
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT, bucket_bytes=size)
+        trainer.local("calls")
+        for step in trainer.steps(7):
             dies(crew, 1, when="a return" in habits and step.position == 1)
             if step.index == 0:
                 before[step.position] = calls.copy()

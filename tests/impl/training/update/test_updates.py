@@ -57,6 +57,7 @@ class Job:
             trainer = self.trainers[number] = DataParallel(
                 Crew(self.harbour, number), *make(), scaler=scaler, timeout=TIMEOUT, **options
             )
+            trainer.local("body")  # it counts the attempts, to inject faults
             for step in trainer.steps(TOTAL):
                 body(trainer.model if scaler is None else (trainer.model, scaler), step, number)
 
