@@ -10,6 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
+from coxless._internal.threads import ThreadFailure
 from coxless.errors import CheckpointError
 from coxless.launcher.auth_token import AuthToken, NotAdmittedError, TokenMismatchError
 from coxless.launcher.failover import board, discovery
@@ -41,6 +42,8 @@ logger = logging.getLogger(__name__)
 
 _HAND_OVER = 10.0
 """Seconds for which a launcher that leaves stays to vote on the next term."""
+_MOST_FAILURES = 40
+"""Rounds of a task that may fail in a row. With the pauses between them, they take ten heartbeat timeouts."""
 _OUTAGES: dict[Task, tuple[type[Exception], ...]] = {
     **dict.fromkeys((Task.STORE, Task.ENDPOINT, Task.APPLICATIONS), STORE_ERRORS),
     Task.FOLDER: (OSError, CheckpointError),
@@ -81,11 +84,13 @@ class Failover:
         self._admissions, self._candidate = Admissions(timeout), Candidate(self.voter)
         self._finder = Finder(self.voter, options.endpoint, options.run, options.line, self._refused)
         self._closed = threading.Event()
+        self._failure = ThreadFailure("follows and moves the job's store", partial(setattr, self.voter, "dismissal"))
+        repeat = self._failure(self._repeat)
         where = TcpAddress(options.address, options.endpoint.port)
         answer = partial(discovery.answer_until, self._closed, where, self._directions)
         for task in (*WAKEFUL, Task.APPLICATIONS):
-            start_in_torch(partial(self._repeat, task), "coxless-failover")
-        for may_hang in (partial(self._repeat, Task.SEARCH), partial(self._repeat, Task.FOLDER), answer):
+            start_in_torch(partial(repeat, task), "coxless-failover")
+        for may_hang in (partial(repeat, Task.SEARCH), partial(repeat, Task.FOLDER), answer):
             threading.Thread(target=may_hang, name="coxless-discovery", daemon=True).start()
 
     @property
@@ -258,8 +263,8 @@ class Failover:
     # --- The threads
 
     def _repeat(self, task: Task) -> None:
-        """Run a task's rounds. The crew waits for them, so no fault may end them, such as a lack of descriptors."""
-        store, ended_at = Board("", self.access.look_into), time.monotonic()
+        """Run a task's rounds. A fault may pass, as a lack of descriptors does. One that stays ends the launcher."""
+        store, ended_at, failures = Board("", self.access.look_into), time.monotonic(), 0
         while self._pause(task):
             try:
                 state, effects = self.tell(m.Due(task, time.monotonic() - ended_at))
@@ -270,8 +275,12 @@ class Failover:
                     while effects:
                         if (outcome := self._perform(effects.pop(0), task, state.term, store)) is not None:
                             effects[:0] = self.tell(outcome)[1]
-            except Exception:
-                logger.exception("the store's failover has failed, and begins again")
+                failures = 0
+            except Exception as error:
+                if (failures := failures + 1) == 1:
+                    logger.exception("the store's failover has failed, and begins again")
+                elif failures == _MOST_FAILURES:
+                    self._failure.record(error)
                 self._closed.wait(self._options.timeout / 4)
             ended_at = time.monotonic()
             self.tell(m.Ended(task))

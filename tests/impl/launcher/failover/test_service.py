@@ -201,6 +201,21 @@ def test_a_thread_that_has_failed_begins_again(site, clock, caplog):
     caplog.clear()
 
 
+def test_a_fault_of_a_thread_ends_the_launcher_only_if_it_stays_for_ten_timeouts(site, clock, caplog):
+    site.publish(TERM)
+    me = site.member(0, TERM, timeout=1.0)
+    for _ in range(2):
+        site.down.clear()
+        clock.sleep(1)
+        site.down[FIRST_STORE] = ZeroDivisionError
+        clock.sleep(9)
+        assert me.voter.dismissal is None
+    assert clock.seconds_until(lambda: me.voter.dismissal) < 12
+    assert "moves the job's store has died of ZeroDivisionError" in str(me.voter.dismissal)
+    assert caplog.text.count("begins again") < 10
+    caplog.clear()
+
+
 def test_only_a_member_that_was_left_out_watches_the_leases_and_a_newcomer_finds_it(site, clock, folder, surveys):
     for n in (1, 7):
         site.member(n, term_of(2, "owner"), folder=folder, timeout=9.0)
