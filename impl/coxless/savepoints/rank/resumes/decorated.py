@@ -8,10 +8,12 @@ Such a checkpoint differs from others in three ways:
 - The line of a loop was counted from that of the decorator.
 """
 
+import os
 from collections.abc import Sequence
 from typing import Any, Self
 
 from coxless.errors import StateMismatchError
+from coxless.protocol.variables import bad_value, variable
 from coxless.savepoints import trees
 from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.rank.extensions.sites import Site
@@ -19,6 +21,7 @@ from coxless.savepoints.rank.loops.engine import Tree
 from coxless.savepoints.rank.resizing.old_ranks import bodies
 from coxless.savepoints.slots import Reader
 
+FINISHED_TRAININGS = "COXLESS_FINISHED_TRAININGS"
 _KEY = "elastic"
 _AGAIN = (
     "The checkpoint was written under @coxless.elastic, and has only the result of this finished training. So it "
@@ -27,8 +30,8 @@ _AGAIN = (
 _SKIP = " To save that time, let the script skip it."
 _UNCLEAR = (
     "the checkpoint was written under @coxless.elastic after {} finished calls, and does not tell which of this "
-    "script's trainings it belongs to. Finish the job with the release of coxless that wrote it, or begin with an "
-    "empty checkpoint folder"
+    f"script's trainings it belongs to. Set {FINISHED_TRAININGS} to the number of trainings that the script makes in "
+    "those calls, and start again. They run again first, so count none that the script now skips"
 )
 
 
@@ -68,12 +71,16 @@ class DecoratedJob:
         """Return whether a training belongs to a finished call, and has to run again. Call it once for each.
 
         Raises:
-            StateMismatchError: The checkpoint does not tell.
+            StateMismatchError: The checkpoint does not tell, and neither does `FINISHED_TRAININGS`.
+            ValueError: That variable is no number.
         """
         if self._sites:
             return any(_lies_within(site, self._sites[each]) for each in self._lost)
         if not self._lost:
             return False
+        if (told := _told_trainings()) is not None:
+            self._repeated.append(True)
+            return len(self._repeated) <= told
         # By order, with one training in each call. Release 0.3.0 has no addresses, and allowed no more.
         if len(self._saved) > 1:
             raise StateMismatchError(_UNCLEAR.format(self._finished))
@@ -101,6 +108,13 @@ class DecoratedJob:
             calls = site.calls[: functions.index(inner.calls[0][0])] if inner.calls else []
             label = site.label if not inner.label or site.label.endswith(f", {inner.label}") else inner.label
         return site.is_at(Site(label, [*calls, *inner.calls]).address)
+
+
+def _told_trainings() -> int | None:
+    text = variable(FINISHED_TRAININGS, os.environ)
+    if text and not text.isdecimal():
+        raise bad_value(FINISHED_TRAININGS, text, "a number of trainings", "give a whole number, such as 4")
+    return int(text) if text else None
 
 
 def _stored(slot: Reader) -> dict[str, Any] | None:

@@ -9,6 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from coxless.errors import StateMismatchError
+from coxless.savepoints.rank.extensions.sites import Site
+from coxless.savepoints.rank.resumes.decorated import DecoratedJob
 from tests.releases import unpack
 
 DATA = Path(__file__).parent / "decorated"
@@ -25,7 +28,8 @@ def resumed(tmp_path, quick_processes):
     """Returns the ended launcher, the steps of rank 0, and the results that the release got without a fault."""
 
     def run(form, ranks=2, **variables):
-        unpack(DATA / f"{form}.tar.xz", tmp_path)
+        if not (tmp_path / "saved").exists():
+            unpack(DATA / f"{form}.tar.xz", tmp_path)
         script = re.sub(r"@coxless.elastic\(.*?\)\n", "", (DATA / "train.py.txt").read_text(), flags=re.DOTALL)
         (tmp_path / "train.py").write_text(script)
         flags = [f"--ranks={ranks}", "--restarts=0", "--checkpoint=saved", "--no-standby", "--exact"]
@@ -73,10 +77,26 @@ def test_the_script_may_skip_those_calls(resumed):
 
 @pytest.mark.processes
 @pytest.mark.long
-def test_a_checkpoint_that_does_not_tell_its_training_is_refused(resumed):
+def test_a_checkpoint_that_does_not_tell_its_training_asks_for_the_number_of_finished_ones(resumed):
     done, steps, _ = resumed("phases-alone", 1)
     assert (done.returncode, [each for each in steps if not each.startswith("0.")]) == (1, [])
-    assert "Finish the job with the release of coxless that wrote it" in done.stderr
+    assert "Set COXLESS_FINISHED_TRAININGS to the number" in done.stderr
+    done, steps, expected = resumed("phases-alone", 1, COXLESS_FINISHED_TRAININGS="4")
+    assert (done.returncode, steps[4 * 32 :][:8]) == (0, ["2.1.second"] * 7 + ["2.0.first"]), done.stderr
+    assert results(done.stdout) == expected
+
+
+@pytest.mark.parametrize(("told", "again"), [("0", 0), (" 3 ", 3)])
+def test_so_many_trainings_run_again_as_the_user_tells(monkeypatch, told, again):
+    saved = [Site(f"phase={phase}", [("train", "a 1")], 2, phase).address for phase in (0, 1)]
+    job, site = DecoratedJob(2, [], saved), Site("phase=0", [("<module>", "b 1"), ("train", "a 1")])
+    with pytest.raises(StateMismatchError, match=r"after 2 finished calls.* Set COXLESS_FINISHED_TRAININGS"):
+        job.has_finished(site)
+    monkeypatch.setenv("COXLESS_FINISHED_TRAININGS", "-1")
+    with pytest.raises(ValueError, match="'-1' is not a number of trainings"):
+        job.has_finished(site)
+    monkeypatch.setenv("COXLESS_FINISHED_TRAININGS", told)
+    assert [job.has_finished(site) for _ in range(5)] == [True] * again + [False] * (5 - again)
 
 
 def test_the_decorator_names_the_way_out():
