@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import ClassVar
 
 import wrapt
 
@@ -10,10 +11,12 @@ import wrapt
 class ImportHook:
     """Runs each action once, when the outermost import of a watched module has ended."""
 
+    running: ClassVar[list[object]] = []
+    """The hooks that look at modules or act just now. Their imports are not the script's."""
+
     def __init__(self, actions: Mapping[str, Callable[[], object]], around: Iterable[str]) -> None:
         """actions: by the name of the module. around: other modules whose import has to end first."""
         self._actions, self._awaited = dict(actions), {*actions, *around}
-        self._is_acting = False
 
     def install(self) -> None:
         """Begin to watch, and run the actions of the modules that are imported already."""
@@ -22,14 +25,16 @@ class ImportHook:
 
     def _imported(self, name: str, _: object) -> None:
         self._awaited.discard(name)
-        if self._is_acting or any(map(_is_being_imported, tuple(self._awaited))):
+        if self in self.running:  # an action imports, too
             return
-        self._is_acting = True  # an action imports, too
+        self.running.append(self)
         try:
+            if any(map(_is_being_imported, tuple(self._awaited))):
+                return
             while ready := next((each for each in self._actions if sys.modules.get(each)), None):
                 self._actions.pop(ready)()
         finally:
-            self._is_acting = False
+            self.running.remove(self)
 
 
 def _is_being_imported(name: str) -> bool:

@@ -13,6 +13,7 @@ decisions.py   when it starts, which depends on the ranks' load.py, and why a re
 startup.py     where each process begins, led there by hook.py. It takes its seed (seeding.py)
 imports.py     the list, and the notes of a cold rank on it
 server.py      the standby's loop. It imports (preload.py, resources.py) and forks
+preamble.py    a fork's check of what its script does before those imports
 """
 
 ROLE = "COXLESS_STANDBY"

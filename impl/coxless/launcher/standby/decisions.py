@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from enum import Enum, auto
 from typing import NamedTuple
 
-from coxless.launcher.standby.imports import Import
+from coxless.launcher.standby.imports import NATIVE, Import
 
 START_AFTER = 5.0
 """Seconds of training before an automatic standby starts, so that it slows neither the set-up nor a short job."""
@@ -16,6 +16,10 @@ LOAD_WINDOW = 4.0
 _IDLE_CORE = 0.75
 LEAST_ROOM = 1 << 30
 """The bytes of free memory that an automatic standby needs. It holds modules, and none of the training state."""
+SETS_ANEW = (
+    "the script sets {} before it imports {}, and not to the same value in each process. Set it after the import, if "
+    "that works"
+)
 
 
 class Phase(Enum):
@@ -67,14 +71,10 @@ def why_cold(facts: Facts) -> str:
 
 
 def why_unfit(imports: Iterable[Import]) -> str:
-    """Why no standby can serve ranks that have made these imports; "" if one may.
-
-    The standby sees which variables Python code reads, but not what the native code of torch and numpy does.
-    """
+    """Why no standby can serve ranks that have made these imports; "" if one may."""
     for each in imports:
-        if each.name in ("torch", "numpy") and each.disputed:
-            return (
-                f"the script sets {each.disputed[0]} before it imports {each.name}, and not to the same value in each "
-                "process. Set it after the import, if that works"
-            )
+        if each.differs:
+            return each.differs
+        if each.name in NATIVE and each.disputed:
+            return SETS_ANEW.format(each.disputed[0], each.name)
     return ""

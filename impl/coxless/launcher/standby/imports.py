@@ -21,6 +21,8 @@ MODULES = (
     *("torch.distributed.checkpoint", "torch.distributed.fsdp", "torch.distributed.tensor"),
     *("coxless.runtime.crew", "coxless.training", "coxless.hosts"),
 )
+NATIVE = ("torch", "numpy")
+"""The standby sees which variables Python code reads, but not what the native code of these does."""
 
 
 class Import(NamedTuple):
@@ -34,6 +36,8 @@ class Import(NamedTuple):
     """Whether the process has used or seeded `random` since its start."""
     disputed: Sequence[str] = ()
     """The variables that were not the same in all processes. They are not among `variables`."""
+    differs: str = ""
+    """In the note of a warm rank: what its script has done that the preloaded module has missed."""
 
 
 def changes(before: Mapping[str, str], after: Mapping[str, str]) -> dict[str, str | None]:
@@ -68,9 +72,14 @@ class Recorder:
         if name in self._modules and name in vars(_bootstrap)["_module_locks"] and os.getpid() == self._pid:
             self._modules.remove(name)
             search = [each for each in sys.path if isinstance(each, str)]
-            note = Import(name, changes(self._at_start, os.environ), search, random.getstate() != self._random)
-            with contextlib.suppress(OSError), open(self._file, "ab", buffering=0) as file:  # the disk may be full
-                file.write(json.dumps(note).encode() + b"\n")
+            has_drawn = random.getstate() != self._random
+            write_note(self._file, Import(name, changes(self._at_start, os.environ), search, has_drawn))
+
+
+def write_note(file: str, note: Import) -> None:
+    """Append a line for the supervisor."""
+    with contextlib.suppress(OSError), open(file, "ab", buffering=0) as notes:  # the disk may be full
+        notes.write(json.dumps(note).encode() + b"\n")
 
 
 def parsed(notes: bytes) -> list[Import]:
@@ -85,7 +94,8 @@ def merged(notes: Iterable[Import]) -> list[Import]:
         first = imports.setdefault(each.name, each)
         disputed = {name for name, _ in first.variables.items() ^ each.variables.items()}.union(first.disputed)
         agreed = {name: value for name, value in first.variables.items() if name not in disputed}
-        imports[each.name] = Import(each.name, agreed, first.path, first.has_drawn or each.has_drawn, sorted(disputed))
+        has_drawn, differs = first.has_drawn or each.has_drawn, first.differs or each.differs
+        imports[each.name] = Import(each.name, agreed, first.path, has_drawn, sorted(disputed), differs)
     return list(imports.values())
 
 

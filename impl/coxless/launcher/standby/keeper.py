@@ -217,8 +217,8 @@ class Keeper:
         environments = self._environments()
         common = dict(set.intersection(*(set(each.items()) for each in environments)))
         varying = sorted({name for each in environments for name in each} - common.keys())
-        exclude = list(self._wanted.exclude)
-        return StandbyProcess(self._command, common, self._folder, self._on_terminal, exclude=exclude, varying=varying)
+        role = {"exclude": list(self._wanted.exclude), "varying": varying, "notes_file": str(self._notes)}
+        return StandbyProcess(self._command, common, self._folder, self._on_terminal, **role)
 
     @property
     def worth_waiting(self) -> bool:

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 from importlib import import_module
 
 from coxless.launcher.standby.files import installed_in, stamp
-from coxless.launcher.standby.imports import Import, changed, changes, is_within, set_environment
+from coxless.launcher.standby.imports import NATIVE, Import, changed, changes, is_within, set_environment
+from coxless.launcher.standby.preamble import Preloaded
 from coxless.launcher.standby.resources import held_resources
 from coxless.launcher.standby.seeding import GeneratorWatch
 
@@ -27,6 +28,7 @@ class Preloader:
         """What they have added to `sys.path`."""
         self.stamps: dict[str, str] = {}
         """Of the installed modules that were asked for, and of their folders, which any installer changes."""
+        self.preloaded: list[Preloaded] = []
         self.generators = GeneratorWatch()
         self.draws = False
         """Whether one has drawn a word from `random`, before the script has touched that. A fork repeats it."""
@@ -41,7 +43,7 @@ class Preloader:
         self.generators.used()
         after_a_word = _state_after_a_word()
         try:
-            with _watching_variables() as read:
+            with _watching_variables() as read, _watching_modules() as sought:
                 module = import_module(wanted.name)
         except BaseException as error:  # noqa: BLE001  (also SystemExit)
             failure = f"fails with {type(error).__name__}: {error}"[:200]
@@ -52,6 +54,10 @@ class Preloader:
         self.exported |= (exported := changes(given, os.environ))
         self.added_paths += [each for each in sys.path if each not in search]
         sys.path[:] = path
+        if wanted.name in (new := sys.modules.keys() - modules):
+            entrances = [each for each in new if is_within(each, (wanted.name, *new.intersection(NATIVE)))]
+            earlier = [] if new.isdisjoint(NATIVE) else list(sys.modules)
+            self.preloaded.append(Preloaded(wanted, changed(given, wanted.variables), read, sought, entrances, earlier))
 
         if differing := read & {*self._varying, *wanted.disputed}:
             return f"reads {min(differing)}, which is not the same in each process"
@@ -59,7 +65,7 @@ class Preloader:
             return failure
         if overwritten := exported.keys() & {*wanted.variables, *wanted.disputed}:
             return f"overwrites {min(overwritten)}, which the script has set"
-        if excluded := [each for each in sys.modules.keys() - modules if is_within(each, self._exclude)]:
+        if excluded := [each for each in new if is_within(each, self._exclude)]:
             return f"imports {min(excluded)}, which is excluded"
         if (
             (used := self.generators.used()) == ["random"]
@@ -79,6 +85,22 @@ def _state_after_a_word() -> object:
     copy.setstate(random.getstate())
     copy.getrandbits(32)
     return copy.getstate()
+
+
+@contextmanager
+def _watching_modules() -> Iterator[set[str]]:
+    """Give the names of the modules that are looked for."""
+    sought = set[str]()
+
+    class Finder:
+        def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+            sought.add(name)
+
+    sys.meta_path.insert(0, finder := Finder())
+    try:
+        yield sought
+    finally:
+        sys.meta_path.remove(finder)
 
 
 @contextmanager

@@ -13,14 +13,19 @@ import threading
 import time
 import traceback
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from coxless._internal.garbage import no_garbage_collection
 from coxless.launcher.source_snapshot.process import source_snapshot
 from coxless.launcher.standby import LONGEST_MESSAGE
-from coxless.launcher.standby.imports import Import, changed, set_environment
+from coxless.launcher.standby.hook import with_seeding
+from coxless.launcher.standby.imports import Import, changed, set_environment, write_note
+from coxless.launcher.standby.preamble import Preamble
 from coxless.launcher.standby.preload import Preloader
+from coxless.launcher.standby.resources import held_resources
 from coxless.launcher.standby.seeding import take_seed
 
 _PR_SET_PDEATHSIG = 1
@@ -54,13 +59,14 @@ def serve_once_initialized(role: Mapping[str, Any]) -> None:
         sys.path_hooks.insert(0, importer_of_script)
 
 
-def serve(channel: int, exclude: Sequence[str], varying: Sequence[str]) -> None:
+def serve(channel: int, exclude: Sequence[str], varying: Sequence[str], notes_file: str) -> None:
     """Import and fork as the supervisor asks. Returns only in a fork, which is a rank then.
 
     Args:
         channel: the descriptor of the socket.
         exclude: modules not to import.
         varying: the variables that the supervisor does not give to each process alike. This one lacks them.
+        notes_file: that of the ranks' notes on their imports.
     """
     try:
         supervisor, name, at_start = os.getppid(), _NAME.read_bytes().rstrip(b"\n"), dict(os.environ)
@@ -87,6 +93,8 @@ def serve(channel: int, exclude: Sequence[str], varying: Sequence[str]) -> None:
         take_seed()
         random.getrandbits(32 * preloader.draws)
         source_snapshot().begin_rank()
+        as_it_began = changed(at_start, request), os.getcwd(), os.sched_getaffinity(0), _sockets()
+        Preamble(preloader.preloaded, partial(_begin_cold, notes_file, *as_it_began))
     except BaseException:  # noqa: BLE001  (`site` would print the error and go on to the script)
         try:
             traceback.print_exc()
@@ -134,6 +142,29 @@ def _become_child(supervisor: int, handshake: int, *streams: int) -> None:
         connection.send(str(os.getpid()).encode())
         if not connection.recv(1):
             os._exit(1)
+
+
+def _sockets() -> set[str]:
+    return {what for _, what in held_resources() if what.startswith("socket:")}
+
+
+def _begin_cold(
+    notes_file: str, environment: Mapping[str, str], folder: str, cores: set[int], sockets: set[str], note: Import
+) -> NoReturn:
+    """Have the supervisor drop the standby, and become a new Python. That keeps the pid, and costs no restart."""
+    try:
+        write_note(notes_file, note)
+        with suppress(Exception):  # the script may have replaced or closed them
+            sys.stdout.flush()
+            sys.stderr.flush()
+        if _sockets() <= sockets:  # else it may have met its peers or its launcher, who have to see it end
+            os.chdir(folder)
+            os.sched_setaffinity(0, cores)
+            ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # only the first thread has it
+            os.execve(sys.executable, sys.orig_argv, with_seeding(environment, Path(notes_file).parent))
+        os.write(2, f"coxless: this rank has to start without the standby, since {note.differs}\n".encode())
+    finally:
+        os._exit(1)
 
 
 def _renew() -> None:

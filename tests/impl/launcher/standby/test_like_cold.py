@@ -181,6 +181,79 @@ def test_a_script_that_imports_torch_under_variables_of_its_rank_starts_cold_and
     assert (cold["ahead"], cold["seen"]) == ([], "b'1'")
 
 
+ANEW = "os.environ['X'] = os.environ['TORCHELASTIC_RESTART_COUNT']"
+SEES = """
+from time import time
+try:
+    import optional
+except ImportError:
+    optional = None
+seen = [seen, time.__name__, optional is None]
+"""
+PREAMBLES = {
+    "a new value": (ANEW, "sets X", ["b'1'", "time", True]),
+    "only in a restart": (
+        f"if os.environ['TORCHELASTIC_RESTART_COUNT'] == '1': {ANEW}",
+        "sets X",
+        ["b'1'", "time", True],
+    ),
+    "a function": ("time.time = time.monotonic", "replaces time.time", ["None", "monotonic", True]),
+    "a module": ("sys.modules['optional'] = os", "replaces the module optional", ["None", "time", False]),
+}
+
+
+@pytest.mark.parametrize(("before", "why", "seen"), PREAMBLES.values(), ids=PREAMBLES)
+def test_a_warm_rank_begins_again_cold_if_torch_has_missed_what_its_script_did_before(project, before, why, seen):
+    project.library("torch", TORCH + NATIVE + SEES)
+    project.script(f"os.chdir('work')\n{before}\nimport torch\ntell(seen=torch.seen)")
+    project.start(ranks=1)
+    project.ready()
+    again = project.restart(0)
+    assert (again["ahead"], again["seen"], len(project.of(Kind.EXITED))) == ([], seen, 1)
+    assert project.lost().startswith(f"the script {why} before it imports torch")
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("words", [["-mcoxless.savepoints.trainers.bootstrap", "work/train.py"], ["work/train.py"]])
+@pytest.mark.parametrize(
+    "imports", ["import importlib; part = importlib.import_module('torch.a')", "import torch.a as part"]
+)
+def test_that_holds_for_each_way_to_import_a_part_of_torch(project, words, imports):
+    project.write("site/torch/__init__.py", TORCH + "from . import a")
+    project.write("site/torch/a.py", WITNESS + NATIVE)
+    project.script(f"{ANEW}\n{imports}\ntell(seen=part.seen)")
+    project.start(words, ranks=1)
+    project.ready()
+    assert project.restart(0)["seen"] == "b'1'"
+
+
+@pytest.mark.parametrize(("before", "exits"), [("", 1), ("import socket; peer = socket.socketpair()", 2)])
+def test_a_later_import_gets_the_variable_that_it_reads_and_a_rank_with_connections_ends_for_that(
+    project, before, exits
+):
+    project.library("torch", TORCH)
+    project.library("heavy", "seen = os.environ['X']")
+    project.script(f"import torch\n{before}\n{ANEW}\nimport heavy\ntell(seen=heavy.seen)")
+    project.start(ranks=1)
+    project.ready()
+    project.supervisor.kill(0)
+    project.until(lambda: len(project.of(Kind.RESTARTED)) == exits)
+    assert (project.told(0)["seen"], len(project.of(Kind.EXITED))) == (str(exits), exits)
+    assert project.lost().startswith("the script sets X before it imports heavy")
+
+
+def test_what_no_preloaded_import_can_have_missed_leaves_a_restart_warm(project):
+    project.library("torch", TORCH + NATIVE + SEES)
+    project.library("heavy")
+    project.script(
+        f"os.environ['SAME'] = '1'\nsys.excepthook = print\nimport decimal, torch\n{ANEW}\n"
+        "time.time = time.monotonic\nimport heavy, torch"
+    )
+    project.start(ranks=1)
+    project.ready()
+    assert (project.restart(0)["ahead"], project.of(Kind.STANDBY_LOST)) == (["heavy", "torch"], [])
+
+
 def test_after_an_installed_module_has_changed_one_restart_is_cold_and_one_line_says_why(project):
     project.library("heavy", "value = 'old'")
     project.script("import heavy\ntell(value=heavy.value)")
