@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from coxless._internal.import_hook import ImportHook
 from coxless.launcher.standby.decisions import SETS_ANEW
-from coxless.launcher.standby.imports import Import, changes, is_within
+from coxless.launcher.standby.imports import Import, changes
 
-_NOT_COMPARED = ("torch", "coxless", "__main__")
-"""A script cannot patch torch before it imports it, and the other two change as a rank starts."""
+_COMPARED = sys.stdlib_module_names | {"numpy"}
+"""The packages whose functions are watched. coxless itself patches some others as a rank starts."""
 _MEANT_TO_BE_SET = ("hook", "showwarning", "formatwarning")
 """How the names of functions end that their callers look up each time, such as `sys.excepthook`."""
 
@@ -42,7 +42,7 @@ class Preamble:
         """differs: is called with a note that says what the script has done."""
         self._pending, self._differs, self._pid = list(imports), differs, os.getpid()
         self._variables, self._modules, self._cores = dict(os.environ), dict(sys.modules), os.sched_getaffinity(0)
-        names = {name for each in imports for name in each.earlier if not is_within(name, _NOT_COMPARED)}
+        names = {name for each in imports for name in each.earlier if name.partition(".")[0] in _COMPARED}
         self._contents = {name: dict(getattr(self._modules.get(name), "__dict__", {})) for name in names}
         for each in imports:
             self._mark(each, _Tripwire(self, each))
@@ -78,13 +78,15 @@ class Preamble:
         if os.sched_getaffinity(0) != self._cores:
             return "chooses its cores"
         for name in preloaded.sought:
-            if name != "__main__" and sys.modules.get(name) is not self._modules.get(name):
+            module = sys.modules.get(name)
+            is_imported = name not in self._modules and getattr(getattr(module, "__spec__", None), "name", "") == name
+            if module is not self._modules.get(name) and not is_imported:
                 return f"replaces the module {name}"
-        for module, before in self._contents.items():
-            now = getattr(self._modules.get(module), "__dict__", {})
+        for owner, before in self._contents.items():
+            now = getattr(self._modules.get(owner), "__dict__", {})
             for name, value in before.items():
                 if now.get(name) is not value and callable(value) and not name.endswith(_MEANT_TO_BE_SET):
-                    return f"replaces {module}.{name}"
+                    return f"replaces {owner}.{name}"
         return ""
 
 

@@ -243,10 +243,10 @@ def test_a_later_import_gets_the_variable_that_it_reads_and_a_rank_with_connecti
 
 
 def test_what_no_preloaded_import_can_have_missed_leaves_a_restart_warm(project):
-    project.library("torch", TORCH + NATIVE + SEES)
+    project.library("torch", TORCH + NATIVE + SEES + "import importlib.util; importlib.util.find_spec('wave')")
     project.library("heavy")
     project.script(
-        f"os.environ['SAME'] = '1'\nsys.excepthook = print\nimport decimal, torch\n{ANEW}\n"
+        f"os.environ['SAME'] = '1'\nsys.excepthook = print\nimport wave, torch\n{ANEW}\n"
         "time.time = time.monotonic\nimport heavy, torch"
     )
     project.start(ranks=1)
