@@ -197,15 +197,6 @@ class Siblings:
             self._group.all_reduce(total)
         tensor.copy_(total)
 
-    def of_first(self, tree: object) -> Any:
-        """Broadcast nested values and tensors from this replica's lowest rank to its other ranks, and return them.
-
-        All ranks of the replica call it, after a `gather` has shown that none is exiting or in another call. The
-        broadcast itself does not check that.
-        """
-        with self._or_end():
-            return broadcast_state(self._group, tree, 0)
-
     def of_first_part(self, tree: object) -> Any:
         """Broadcast nested values and tensors along this replica's data-parallel dimension, and return the result.
 
