@@ -3,7 +3,7 @@
 All of them are CoxlessErrors. Wrong arguments are ValueErrors and TypeErrors, as everywhere in Python.
 """
 
-from coxless._internal.refusal import RefusalError
+from coxless._internal import refusal as _refusal
 
 
 class CoxlessError(RuntimeError):
@@ -123,7 +123,7 @@ class NoProgressError(CoxlessError):
     """The weights are NaN, or the training makes no update, as when no gradient is finite. The message says which."""
 
 
-class LoopRuleError(CoxlessError, RefusalError):
+class LoopRuleError(CoxlessError, _refusal.RefusalError):
     """The training loop breaks a rule that right weights depend on. The message names the line or value, and the fix.
 
     It ends the whole job before a wrong update is committed, even if only one rank breaks the rule. The state is saved,

@@ -67,7 +67,7 @@ def test_the_intact_machine_is_not_killed_and_an_undetermined_search_kills_nothi
         ("T1", "due: state.dirty -> True", "a plain loop"),
         ("T2", "awaited: state.gap -> False", "a final test and save"),
         ("T3", "verdict: source.suspended and (not source.resumable) -> False", "a loop without restarts to wait for"),
-        ("T4", "verdict: too_old -> False", "a rank that leaves its loop alone"),
+        ("T4", "verdict: too_old -> False", "a rank that is asked for fewer updates"),
         ("T5", "awaited: state.kind is Kind.CLOSE -> True", "a plain loop"),
     ],
     ids=["T1", "T2", "T3", "T4", "T5"],
