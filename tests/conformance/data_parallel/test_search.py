@@ -106,7 +106,8 @@ def test_an_early_stop_before_the_first_update_survives_any_two_faults_or_fails_
 @pytest.mark.slow
 def test_without_the_look_for_a_lone_break_the_others_train_on():
     scripts = [each for each in SCRIPTS if each.name == "a rank that leaves its loop alone"]
-    system = Training(2, 2, Budgets(), machine=Machine(is_passed=lambda *_: False), scripts=scripts)
+    blind = Machine(is_passed=lambda *_: False, may_commit=lambda *_: True)
+    system = Training(2, 2, Budgets(), machine=blind, scripts=scripts)
     (found,) = explore(system).counterexamples
     assert (found.property, found.wrong) == ("T6", "rank 1 trains on after a `break` at position 1")
 

@@ -47,6 +47,7 @@ def withdraw(context: Context) -> None:
     """Forget the last `break`, since the script goes on with the same iterator, as after an `islice`."""
     assert context.own_break is not None
     context.paused_at, context.own_break, context.counts_on_first = context.own_break.place, None, False
+    context.known_break = None
     context.progress.broke(BROKE, None)
 
 
@@ -82,6 +83,7 @@ def check(context: Context, rows: tuple[Status, ...]) -> None:
 
 
 def _lone_break(context: Context, rows: tuple[Status, ...]) -> Break | None:
+    context.known_break = None
     if (own := context.own_break) is not None and refusal.is_passed(own.place, rows):
         return own
     if not refusal.may_have_passed(rows):
@@ -89,6 +91,7 @@ def _lone_break(context: Context, rows: tuple[Status, ...]) -> Break | None:
     other = context.progress.last_break(BROKE)
     if other is None or other.iteration < context.joined_in or other.place == context.paused_at:
         return None
+    context.known_break = other.place
     return other if refusal.is_passed(other.place, rows) else None
 
 

@@ -140,6 +140,7 @@ class Context(ABC):
         self.joined_in = 0  # the number of this process's first iteration
         self.refused_by_others: str | None = None  # the message of the LoopRuleError with which a rank ended the job
         self.own_break: Break | None = None
+        self.known_break: Place | None = None  # the last `break` of any rank, as read at the last rendezvous
         self.paused_at: Place | None = None  # the last `break` after which the script went on with the same iterator
         self.first_of_attempt = -1  # the rank that had `step.first` when the latest attempt began
         self.counts_on_first = False  # whether that other rank has to come to this rank's `break`, too

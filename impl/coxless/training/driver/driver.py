@@ -47,7 +47,7 @@ _UNREACHABLE = (IterationTimeoutError, StoreUnreachableError, CrewEndedError)
 
 def _reduce(context: Context) -> Event:
     event = step_effects.reduce(context)
-    return event if may_commit(context.machine) else machine.Failed()
+    return event if may_commit(context.machine, context.known_break) else machine.Failed()
 
 
 _EFFECTS: dict[Phase, Callable[[Context], Event]] = {

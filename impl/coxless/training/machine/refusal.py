@@ -45,9 +45,14 @@ def has_left(rank: int, place: Place, rows: Sequence[Status]) -> bool:
     return any(row.rank == rank and row.freshness == Freshness.CURRENT and row.call > place.call for row in rows)
 
 
-def may_commit(state: State) -> bool:
-    """Return whether this rank may vote for an update. An overruled one has run the body of another loop."""
-    return not state.overruled
+def may_commit(state: State, known: Place | None) -> bool:
+    """Return whether this rank may vote for the update whose loop body it has run.
+
+    It may not if it is overruled, since that was the body of another loop. Nor if it has run past `known`, the `break`
+    of a rank that may be gone by now: the rendezvous after its no shows that to all.
+    """
+    has_passed = known is not None and known[:2] == (state.call, state.position) and state.reach > known.reach
+    return not (state.overruled or has_passed)
 
 
 def has_lost_changes(state: State, rows: Sequence[Status]) -> bool:

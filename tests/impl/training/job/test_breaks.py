@@ -88,6 +88,25 @@ def test_a_lone_return_is_refused_if_that_rank_was_restarted_before_or_dies_afte
         job(store, 2, script, returns=dies_at == "position 1")
 
 
+def test_a_rank_that_first_comes_to_a_step_after_another_has_left_it_and_died_does_not_commit_it(store):
+    def script(crew):
+        trainer, errors = trainer_of(crew), [InterruptedError]
+        trainers.append(trainer)
+        for step in trainer.steps(TOTAL):
+            if (crew.member.rank, step.position) == (0, AT):
+                break
+            with step:
+                if step.position == AT and errors:
+                    raise errors.pop()
+                learn(trainer, step)
+        dies(crew, 0)
+
+    trainers = []
+    with pytest.raises(LoopRuleError, match=f"rank 0 has left the loop at position {AT}"):
+        job(store, 2, script, returns=False)
+    same_as(after(AT), [each.model for each in trainers])
+
+
 def test_a_death_between_two_slices_of_one_loop_is_no_lone_break(store):
     def script(crew):
         trainer = trainer_of(crew)

@@ -249,7 +249,8 @@ class Training:
         world = world.require(len(copies) == 1, "T1", f"ranks {members} average the gradients of {sorted(copies)}")
         for rank in done:
             reduced = events.Reduced(bool(world.script and world.script.body), bool(world.script and world.script.nccl))
-            event = reduced if self._machine.may_commit(world.of(rank).machine) else events.Failed()
+            process = world.of(rank)
+            event = reduced if self._machine.may_commit(process.machine, process.known_break) else events.Failed()
             world = self._effects.feed(world.but(rank, copy=min(copies)), rank, event)
         return world
 

@@ -22,7 +22,7 @@ class Machine(NamedTuple):
     awaited: Callable[[State], frozenset[int]] = rendezvous.awaited
     may_overwrite: Callable[[State, Sequence[Status], float], bool] = overwrite.may_overwrite
     is_passed: Callable[[refusal.Place, Sequence[Status]], bool] = refusal.is_passed
-    may_commit: Callable[[State], bool] = refusal.may_commit
+    may_commit: Callable[[State, refusal.Place | None], bool] = refusal.may_commit
     has_lost_changes: Callable[[State, Sequence[Status]], bool] = refusal.has_lost_changes
 
 
