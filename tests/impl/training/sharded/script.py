@@ -19,7 +19,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import coxless.hosts
 from coxless._internal.pytorch import serialization
-from coxless.errors import CollectiveError
+from coxless.errors import CollectiveError, LoopRuleError
 from coxless.training import DataParallel, clip_grad_norm_
 from coxless.training.group.epoch_group import EpochGroup
 
@@ -50,6 +50,8 @@ def strike(place, at=None):
         time.sleep(600)
     if "fail" in kinds:
         raise CollectiveError("a collective of this shard alone has failed")
+    if "refusal" in kinds:
+        raise LoopRuleError("script.py:1: the loop breaks a rule")
     if "error" in kinds:
         raise ArithmeticError("a bug in the script")
     return kinds

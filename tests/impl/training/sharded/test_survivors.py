@@ -133,6 +133,23 @@ def test_ranks_of_a_replica_that_part_ways_end_with_an_error(job, fault, complai
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("fault", "told"),
+    [
+        ({"place": "after the backward pass", "rank": 1, "kind": "refusal"}, "the loop breaks a rule"),
+        ({"place": "start of the body", "kind": "break"}, "has left the loop at position 3"),
+    ],
+    ids=["one shard refuses", "one replica breaks"],
+)
+def test_a_rule_that_is_broken_in_one_replica_ends_all_without_a_restart_and_the_shards_are_saved(job, fault, told):
+    assert job.run(2, 2, faults=[fault | {"replica": 1, "at": 3}], keep=3) == [1, 1]
+    assert all(told in each.output for each in job.launchers)
+    assert job.output.count("will not be restarted: LoopRuleError") == 4
+    assert [job.saved(shard)[-1] for shard in (0, 1)] == [3, 3]
+    assert len(job.notes("applied")) == 4 * 3
+
+
+@pytest.mark.long
 def test_the_replicas_go_on_when_the_machine_with_the_store_is_lost(job):
     job.machines.use_endpoint()
     first, *others = job.start(3, 2, "--rejoin-timeout 1", steps=40, gate=2, waits=False, optimizer="SGD")
