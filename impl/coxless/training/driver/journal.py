@@ -17,6 +17,7 @@ from torch import Tensor
 from coxless._internal.pytorch.private import version_of
 from coxless._internal.trees.digests import sampled_digest
 from coxless._internal.trees.packing import pack, unpack
+from coxless._internal.trees.pieces import identity
 from coxless.training.machine.state import Kind
 from coxless.training.state.backup import backup_of, differs, end_copy_on_write
 from coxless.training.state.contents import Contents
@@ -65,7 +66,11 @@ class FinalState:
         """
         self._shape, tensors = pack(state)
         self.copied = sum(tensor.nbytes for tensor in tensors) <= COPIED_BYTES
-        self._tensors = [tensor.to("cpu", copy=True) for tensor in tensors] if self.copied else tensors
+        self._tensors = tensors
+        if self.copied:  # tied tensors stay tied
+            keys = list(map(identity, tensors))
+            copies = {key: each.to("cpu", copy=True) for key, each in dict(zip(keys, tensors, strict=True)).items()}
+            self._tensors = [copies[key] for key in keys]
         self._versions = self._versions_now()
 
     def _versions_now(self) -> list[int]:

@@ -27,10 +27,17 @@ class LoopStructure:
         """Record them for the loop that is the script's trainer call number `call`."""
         self._state, self.call = state, call
         state.invalidate_structure()
-        self._fixed, self._names = state.structure().fixed, list(state.contents.parameters())
+        self._fixed = state.structure().fixed
+        self._watch_names()
         self._functions = [(own, list(own)) for own in functions_of(state.schedulers())]
         self._groups = {name: (each, len(each.param_groups)) for name, each in self._registered_optimizers()}
         self._modules = [_Module(name, each) for name, each in state.model.named_modules()]
+
+    def _watch_names(self) -> None:
+        held = list(map(vars, self._state.contents.modules()))
+        self._children = [each[CHILDREN] for each in held if _is_dict(each.get(CHILDREN))]
+        self._parameters = [each[PARAMETERS] for each in held if _is_dict(each.get(PARAMETERS))]
+        self._children_then, self._names = list(map(dict, self._children)), list(map(tuple, self._parameters))
 
     def _registered_optimizers(self) -> list[tuple[str, Optimizer]]:
         return [(name, each) for name, each in self._state.registered.items() if isinstance(each, Optimizer)]
@@ -41,8 +48,9 @@ class LoopStructure:
         `before` has the model's parameters by name, as they were before this step.
         """
         state = self._state
-        if list(state.contents.parameters()) != self._names:
-            state.invalidate_structure()
+        if self._children != self._children_then or list(map(tuple, self._parameters)) != self._names:
+            state.invalidate_structure()  # its cache misses a parameter that is renamed, or that no optimizer has
+            self._watch_names()
         if (fixed := state.last_structure().fixed) is not self._fixed:
             if changed := differences(_parameters(fixed), _parameters(self._fixed)):
                 for each in self._modules:

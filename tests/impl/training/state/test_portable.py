@@ -14,6 +14,7 @@ from coxless._internal.pytorch import serialization
 from coxless._internal.trees.packing import digest_of, pack, unpack
 from coxless.errors import LoopRuleError, StateMismatchError
 from coxless.training import DataParallel
+from coxless.training.driver.journal import FinalState
 from tests.impl.training.loops.returning import assert_close, dies, job
 from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, build, loss_of, plainly_trained, rows_at
 from tests.impl.training.restart.test_restart import written
@@ -105,6 +106,7 @@ def expected(total):
     return [*(each.detach() for each in model.parameters()), *codes]
 
 
+@pytest.mark.slow
 def test_a_restarted_rank_gets_subclasses_and_unusual_optimizer_state(store):
     assert_close(job(store, 2, lambda crew: train(crew, 6, seed=crew.member.number - 1, killed_at=3)), expected(6))
 
@@ -115,6 +117,11 @@ def test_subclasses_and_unusual_optimizer_state_resume(store, tmp_path):
         written()
     assert_close([result], expected(6))
     assert torch.load(max(tmp_path.glob("*.pt")), weights_only=True)["position"] == 6
+
+
+def test_the_state_that_is_kept_after_a_loop_keeps_its_ties():
+    kept = FinalState({"one": (counter := torch.zeros(())), "other": counter}).state_dict()
+    assert kept["one"] is kept["other"] is not counter
 
 
 def test_a_file_selects_only_among_loaded_subclasses_of_tensor():
