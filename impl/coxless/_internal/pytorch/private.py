@@ -92,6 +92,10 @@ CHILDREN, PARAMETERS, BUFFERS = "_modules", "_parameters", "_buffers"
 """The attributes of a module that hold its own, by name. An entry may be None."""
 MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 MODULE_CACHES = ("_compiled_call_impl", "_flat_weights", "_flat_weight_refs", "_initialize_hook", "_load_hook")
+MODULE_INTERNALS = frozenset({*vars(nn.Module()), *MODULE_CACHES})
+"""The attributes that torch keeps in any module, and its caches."""
+TOOL_PREFIXES = ("__", "_dynamo", "_torchdynamo", "_fsdp", "_is_fsdp")
+"""How the names begin under which torch's tools keep their notes in a module."""
 DDP_EXTRAS = ("_comm_hooks", "mixed_precision", "_delay_all_reduce_params", "bucket_bytes_cap_list")
 """A plain DDP has none of these."""
 

@@ -32,7 +32,11 @@ class WatchedTensor:
 
     def is_written(self) -> bool:
         """Whether the tensor's version counter or checksum has changed since construction. This may hash all of it."""
-        return self.has_new_version() or weights_digest(_plain(self.tensor)) != self._digest
+        return self.has_new_version() or self.differs()
+
+    def differs(self) -> bool:
+        """Whether the tensor has another checksum than at construction. A write that was undone does not count."""
+        return weights_digest(_plain(self.tensor)) != self._digest
 
 
 def can_be_watched(tensor: Tensor) -> bool:

@@ -14,7 +14,20 @@ from coxless._internal.identity import Identities
 from coxless._internal.pytorch.private import address_of, lazy_clone, storage_id, write_count
 from coxless._internal.trees.mapping import copy_of
 from coxless._internal.trees.pieces import same_bits
+from coxless.launcher.host_memory import room
 from coxless.training.state.flat_groups import FlatGroup, flat_groups
+
+DEVICE_WEIGHTS = 64 << 20
+"""In bytes. If the tensors of a backup on a GPU are larger in total, they are copied only when a write is expected."""
+FIRST_STEPS = 4
+"""In so many steps of a process, checksums look for writes that version counters miss."""
+_SHARE_OF_HOST = 16
+"""A backup takes at most one in so many bytes of the host's free memory: all its ranks make theirs at once."""
+
+
+def host_has_room(nbytes: int) -> bool:
+    """Whether a backup of this size may go into the host's memory."""
+    return nbytes * _SHARE_OF_HOST <= room()
 
 
 def copy_on_write(tensor: Tensor) -> Tensor | None:
@@ -76,6 +89,8 @@ class ParameterBackup:
         self._checksums: list[tuple[FlatGroup, Tensor]] = []
         self._counted: list[Tensor] = []  # the parameters of `_checksums` that have a version counter
         self._versions: list[int] = []
+        self.has_host_copies = False
+        """Whether `copy_to_host` has copied what had only a checksum."""
 
     def take(self, parameters: Sequence[Tensor], *, most_on_device: float) -> None:
         """Backs the parameters up now, in place of the last backup. Those on the CPU always get a copy.
@@ -95,6 +110,14 @@ class ParameterBackup:
         self._versions = [] if copies else list(map(write_count, self._counted))
         self._copies = [(each, plain := each.detach(), backup_of(plain)) for each in self._others]
 
+    def copy_to_host(self) -> None:
+        """Copies the parameters that have only a checksum to the host, if they are unchanged and it has room."""
+        groups = [group for group, _ in self._checksums]
+        is_due = groups and not self.has_host_copies and host_has_room(sum(group.nbytes for group in groups))
+        if is_due and all(group.is_current() for group in groups) and not self.is_written():
+            self._flat_copies += [(group, group.copy_on_host()) for group in groups]
+            self.has_host_copies = True
+
     def has_counted_writes(self) -> bool:
         """Whether torch's version counter shows a write to a parameter that was backed up by a checksum only.
 
@@ -107,8 +130,12 @@ class ParameterBackup:
 
         Comparing the checksums waits for the GPU.
         """
+        return self.has_host_copies or not self.is_written()
+
+    def is_written(self) -> bool:
+        """Whether a parameter that has a checksum differs from it. This waits for the GPU."""
         same = [group.matches(checksum) for group, checksum in self._checksums]
-        return not same or bool(torch.stack([each.to(same[0].device) for each in same]).all())
+        return bool(same) and not torch.stack([each.to(same[0].device) for each in same]).all()
 
     def has_changes(self) -> bool:
         """Whether a parameter differs from its copy, so that `restore` would write to it."""
@@ -117,18 +144,23 @@ class ParameterBackup:
     def restore(self) -> None:
         """Restores the changed parameters from their copies. Those that have only a checksum stay as they are."""
         for each, memory, backup in self._changed():
-            if storage_id(each) == storage_id(memory) and _view_of(each) == _view_of(memory):
+            is_in_place = storage_id(each) == storage_id(memory) or 0 != each.data_ptr() == memory.data_ptr()
+            if is_in_place and _view_of(each) == _view_of(memory):
                 each.detach().copy_(backup)
             else:  # the script has assigned `.data`, and both tensors may now belong to its EMA
-                each.data = backup.clone()
+                each.data = backup.to(memory.device, copy=True)
 
     def put_into(self, state: dict[str, Any], parameters: Mapping[str, Tensor]) -> None:
         """Replaces each changed parameter in the state dict `state` by its backup copy.
 
         `parameters` maps the keys of `state` to the live parameters.
         """
-        changed = {id(each): backup for each, _, backup in self._changed()}
+        changed = self.earlier()
         state.update({name: changed[id(each)] for name, each in parameters.items() if id(each) in changed})
+
+    def earlier(self) -> dict[int, Tensor]:
+        """Returns the copy of each parameter that differs from it, by the parameter's `id`."""
+        return {id(each): backup for each, _, backup in self._changed()}
 
     def _changed(self) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yields each parameter that differs from its copy, with the memory that it had then, and that copy."""
@@ -138,7 +170,7 @@ class ParameterBackup:
     def release(self) -> None:
         """Drops the backup, so that the next write to a parameter does not trigger a copy-on-write."""
         held = [memory for _, memory, _ in self._copies]
-        self._copies, self._flat_copies, self._checksums = [], [], []
+        self._copies, self._flat_copies, self._checksums, self.has_host_copies = [], [], [], False
         end_copy_on_write(held)
 
     def forget_layout(self) -> None:

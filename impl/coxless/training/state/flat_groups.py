@@ -40,6 +40,10 @@ class FlatGroup:
         """Returns the bits of all parameters in one new tensor. The group must be current."""
         return torch.cat(self._words)
 
+    def copy_on_host(self) -> Tensor:
+        """As `copy`, in the host's memory. It takes none on the device."""
+        return torch.cat([each.to("cpu") for each in self._words])
+
     def checksum(self) -> Tensor:
         """Returns a checksum of all parameters on their device, without waiting for it. The group must be current."""
         return lane_sums(self._words)
@@ -53,7 +57,7 @@ class FlatGroup:
 
     def split(self, copy: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
         """Yields each parameter, its memory at construction, and its values in `copy`. Yields none if all are equal."""
-        if self.is_current() and torch.equal(self.copy(), copy):
+        if self.is_current() and copy.is_cpu == self.is_cpu and torch.equal(self.copy(), copy):
             return
         parts = copy.split([len(each) for each in self._words])
         for each, memory, part in zip(self.parameters, self._memories, parts, strict=True):
