@@ -21,7 +21,7 @@ from coxless._internal.trees.pieces import identity
 from coxless.training.machine.state import Kind
 from coxless.training.state.backup import backup_of, differs, end_copy_on_write
 from coxless.training.state.contents import Contents
-from coxless.training.state.rollback import FROZEN_BODY
+from coxless.training.state.object_snapshots import FROZEN_BODY
 
 COPIED_BYTES = 256 << 20
 """A `FinalState` up to this size is copied. A larger one is usable only until the script writes into it."""

@@ -28,6 +28,7 @@ from coxless._internal.trees.subclasses import copy_inner, has_inner, plain_tens
 from coxless.errors import StateMismatchError
 from coxless.training.divergence.schedule import Schedule
 from coxless.training.group.gradients import all_finite
+from coxless.training.state.attributes.held import ModuleAttributes
 from coxless.training.state.buffers import Snapshot, all_buffer_slots, not_persistent, put_buffers, unique_buffer_slots
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_attributes import note_original_numbers
@@ -100,6 +101,7 @@ class TrainingState:
         self._checked: object = None
         self._portability = Portability()
         self.contents = Contents(model)
+        self.attributes = ModuleAttributes(model)
         self._buffers: Snapshot | None = None
         self.schedule = Schedule()
         """Says when the ranks compare which part of their weights."""
@@ -233,6 +235,7 @@ class TrainingState:
             **({"grad_dtypes": kinds} if (kinds := self._grad_dtypes(names)) else {}),
             **({RATE_FUNCTIONS: firsts} if any(len(each) > 1 for each in firsts) else {}),
             "modes": {name: module.training for name, module in self.model.named_modules()},
+            **self.attributes.state_dict(),
             "seed": self.seed,
             "registered": {name: state_of(thing) for name, thing in self.registered.items()},
             "samples": self.samples,
@@ -277,6 +280,7 @@ class TrainingState:
         Raises StateMismatchError if the parameter groups still differ, and KeyError if `state` has an object that is
         not registered here. After an error, the state may be partly loaded.
         """
+        self.attributes.load(state, self.device)
         # First the buffers that have grown and the added parameter groups, since the loads below would refuse them.
         held = {**state["model"], **state.get("buffers", {})}
         self._add_buffers(state, held)

@@ -97,7 +97,6 @@ def resumed(store, schedule, kind=Adam):
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_a_resumed_training_follows_a_schedule_that_writes_to_what_the_script_holds(store, caplog, schedule):
     assert_close([resumed(store, schedule)], with_plain_torch(schedule))
-    assert "replaced the parameter groups" not in caplog.text
 
 
 @pytest.mark.parametrize("schedule", [by_a_group, by_a_tensor_that_two_groups_share, from_a_tensor_that_must_stay])
@@ -143,14 +142,13 @@ def test_a_wrapper_and_its_inner_optimizer_keep_the_same_groups(store, kind):
     assert_close([resumed(store, by_a_group, kind)], with_plain_torch(by_a_group))
 
 
-def test_an_optimizer_that_replaces_its_groups_by_itself_is_named_in_a_warning(store, caplog):
+def test_an_optimizer_that_replaces_its_groups_by_itself_gets_the_held_ones_back(store):
     class Replaces(Adam):
         def load_state_dict(self, state):
             super().load_state_dict(state)
             self.param_groups = list(map(dict, self.param_groups))
 
-    resumed(store, by_a_group, Replaces)
-    assert "Replaces.load_state_dict has replaced the parameter groups" in caplog.text
+    assert_close([resumed(store, by_a_group, Replaces)], with_plain_torch(by_a_group))
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True], ids=["itself", "within an object"])

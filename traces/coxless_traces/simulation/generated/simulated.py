@@ -22,7 +22,7 @@ from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, Sta
 from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
 from coxless.training import Batches, DataParallel, batch_at, whole_weights
 from coxless.training.group import pending_work
-from coxless.training.state import rollback
+from coxless.training.state import object_snapshots
 from coxless_traces.simulation import rank
 from coxless_traces.simulation.coverage import noting
 from coxless_traces.simulation.faults import GRAY, Fault
@@ -415,7 +415,7 @@ def check(train: Train, cluster: Cluster) -> Verdict:
         run = Run(train, cluster, folder)
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
-            stack.enter_context(patch.object(rollback, "SMALL", 0))
+            stack.enter_context(patch.object(object_snapshots, "SMALL", 0))
             stack.enter_context(patch.object(digests, "SMALL", 128))
         if cluster.sharded:
             from coxless_traces.simulation.network.default_group import default_groups  # slow to import
