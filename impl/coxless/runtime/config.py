@@ -11,6 +11,7 @@ Variables:
     - `COXLESS_TRACE`: the folder for a recording.
     - `COXLESS_TRACE_LIMIT`: the most bytes of one file of a recording, such as `500000` or `1.5GiB`; by default `64M`.
     - `COXLESS_FAULT`: **kills or freezes the rank** at a fault point, for tests: `arrive@40`, or `stop@arrive@40`.
+    - `COXLESS_FINISHED_TRAININGS`: for some checkpoints of the removed decorator. An error asks for it.
     - `COXLESS_ETCD`: the etcd program for tests.
     - `MASTER_ADDR`, `MASTER_PORT`, `RANK`, `WORLD_SIZE`: `coxless.join` reads them as torchrun sets them.
     - `PET_*`, `SLURM_NODEID`, `SLURM_STEP_NUM_NODES` and the like, `JOB_COMPLETION_INDEX`: they tell `coxless run`

@@ -6,10 +6,6 @@ Such a checkpoint differs from others in three ways:
   Release 0.3.0, and ranks that `coxless run` had not started, stored none.
 - Of a finished call it may have only the return value, which no script can be given. That call has to train again.
 - The line of a loop was counted from that of the decorator.
-
-Variables:
-    - `COXLESS_FINISHED_TRAININGS`: how many trainings come before the call that a checkpoint of the removed decorator
-      resumes. An error asks for it.
 """
 
 import os
