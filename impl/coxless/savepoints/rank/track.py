@@ -4,11 +4,11 @@ from importlib import import_module
 from typing import Any
 
 from coxless.errors import NoProgressError
+from coxless.runtime.config import Settings
 from coxless.savepoints.rank.loops.hooks import Hooks
 from coxless.savepoints.rank.loops.iterators import Link
 from coxless.savepoints.rank.loops.loops import Loops
 from coxless.savepoints.rank.loops.state import State, sorted_out
-from coxless.savepoints.rank.loops.untracked import Untracked
 from coxless.savepoints.rank.marked import Marks
 from coxless.savepoints.rank.session import attach, current_session
 from coxless.savepoints.rank.state.things import Things
@@ -70,7 +70,10 @@ def track(*things: Any, **named: Any) -> State:
     if session.released is not None:
         import_module("coxless.savepoints.released.tracked").resume_tracked(session, tracked)
     engine = session.engine(tracked, values)
-    loops = Loops(engine, tracked.given, Untracked(tracked, values), session.warn)
+    untracked = None
+    if Settings().explicit_state() and not Settings().drill():  # a drill lists all that would be lost
+        untracked = import_module("coxless.savepoints.rank.loops.untracked").Untracked(tracked, values)
+    loops = Loops(engine, tracked.given, untracked, session.warn)
     link = Link(loops)
     state = State(link, objects, values)
     loops.left_alone.append(state)

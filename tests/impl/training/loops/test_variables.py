@@ -151,6 +151,7 @@ SOUND = [
     ("odd = [torch.eye(2).to_sparse(), torch.eye(3).t(), torch.nn.LazyLinear(1), np.zeros(0)]", "len(odd[::2])"),
     ("own = argparse.Namespace(sum=torch.zeros(2)); trainer.keep(sum=own.sum)", "own.sum += 1"),
     ("config = {'rate': 1}; log = []", "use(config['rate']); config['last'] = 2; log.append(1) if step.first else 0"),
+    ("log = []", "step.average(); trainer.once(log.append, 1)"),
     ("teacher = copy.deepcopy(model)", "teacher.eval(); use(teacher(torch.ones(6)))"),
     (
         "seen = {}\ndef hook(*io): seen['x'] = io[2]\nmodel[0].register_forward_hook(hook)",

@@ -6,7 +6,7 @@ from coxless._internal.introspection.carried.objects import Kind
 from coxless._internal.introspection.carried.places import Known, Places
 
 ADDING = frozenset({"append", "appendleft", "extend", "add", "update", "insert", "setdefault"})
-"""These methods of a container do not depend on its items, unless their result is used."""
+"""These methods of a container do not depend on its items, except for the result of `setdefault`."""
 _REMOVING = frozenset({"pop", "popleft", "popitem", "remove", "discard", "sort", "reverse", "rotate", "move_to_end"})
 _EMPTYING = frozenset({"clear", "zero_", "reset"})
 _OVERWRITING = frozenset(
@@ -41,7 +41,7 @@ def call_method(places: Places, owner: Known, name: str, *, is_used: bool) -> Kn
     if name in _EMPTYING or name in _OVERWRITING:
         places.overwrite(owner, empties=name in _EMPTYING)
         return owner
-    if owner.kind is Kind.CONTAINER and name in ADDING and not is_used:
+    if owner.kind is Kind.CONTAINER and name in ADDING and not (is_used and name == "setdefault"):
         places.change(owner)
         return None
     if isinstance(value, dict) and name in ("items", "values", "keys") and places.glance(owner) and len(value) <= 8:

@@ -8,9 +8,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from coxless._internal.introspection.carried.rule import Watch
 from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
 from coxless.savepoints.rank.engine import SlotEngine
@@ -18,7 +17,10 @@ from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.loops.engine import Tree, moment_of, opening_of
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
 from coxless.savepoints.rank.loops.position import RANGE, Address, Body, Replay, replay_of, with_parts, without_parts
-from coxless.savepoints.rank.loops.untracked import Untracked, check
+
+if TYPE_CHECKING:  # only explicit state loads them
+    from coxless._internal.introspection.carried.rule import Watch
+    from coxless.savepoints.rank.loops.untracked import Untracked
 
 _OPENINGS = 4
 """So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""
@@ -59,7 +61,7 @@ class Loops:
     """The stack of one training."""
 
     def __init__(
-        self, engine: SlotEngine, left_alone: Iterable[object], untracked: Untracked, warn: Callable[..., None]
+        self, engine: SlotEngine, left_alone: Iterable[object], untracked: Untracked | None, warn: Callable[..., None]
     ) -> None:
         self.engine, self.untracked, self.warn = engine, untracked, warn
         self.left_alone = list(left_alone)
@@ -152,7 +154,7 @@ class Loops:
         if loop.replay is Replay.SKIP:
             self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
             return loop
-        loop.watch = self.untracked.watch()
+        loop.watch = None if self.untracked is None else self.untracked.watch()
         self.stack.append(loop)
         return loop
 
@@ -218,8 +220,8 @@ class Loops:
         loop.iterations += 1
         can_save = not gradients.pending and (not last or self.can_resume_at_end)
         due = can_save and self._reached(last=last and len(self.stack) == 1)
-        if loop.watch is not None:
-            check(loop.watch, saves=due)
+        if self.untracked and loop.watch and (due or loop.watch.found):
+            self.untracked.check(loop.watch)
         if not (due or loop.can_replay):
             loop.body = Body()
             return
@@ -255,8 +257,8 @@ class Loops:
         loop.iterations += 1
         if has_stepped and not gradients.pending and can_resume(self):
             variables = loop.carried.state_dict() if self._reached() and loop.carried else None
-            if loop.watch is not None:
-                check(loop.watch, saves=variables is not None)
+            if self.untracked and loop.watch and (variables is not None or loop.watch.found):
+                self.untracked.check(loop.watch)
             while loop.held_back:
                 self.warn(*loop.held_back.pop(0))
             if variables is not None:

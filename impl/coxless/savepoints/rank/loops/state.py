@@ -7,7 +7,6 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from coxless._internal.introspection.carried.rule import Variables
 from coxless._internal.state.values import Values
 from coxless.savepoints.rank.loops.iterators import Counted, Endless, Enumerated, Link
 from coxless.savepoints.rank.state.things import Things, is_thing
@@ -91,11 +90,12 @@ class State:
         must not depend on them. Call it before the loop. With inferred state it changes nothing.
 
         Raises:
-            TypeError: A name is no string.
-            ValueError: A string is not the name of a variable, or a dotted name of an attribute.
+            TypeError: With explicit state, a name is no string.
+            ValueError: With explicit state, a string is neither the name of a variable nor a dotted one.
         """
         loops = None if self._link is None else self._link.get()
-        (Variables() if loops is None else loops.untracked.variables).declare(names)
+        if loops is not None and loops.untracked is not None:
+            loops.untracked.variables.declare(names)
 
     def __getattr__(self, name: str) -> Any:
         if not hasattr(State, name):
