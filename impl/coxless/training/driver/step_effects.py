@@ -27,6 +27,11 @@ _EMPTY = (
     "no rank has a gradient for its samples. If they do not fit into memory while ranks are missing, use "
     "micro_batches() or --min-ranks; to skip a batch on purpose, set step.weight = 0"
 )
+_LOST = (
+    "position %d: a step has failed in which the loop body changed %s for the first time. That was too large to be "
+    "copied beforehand, so this rank's state is lost, and it needs that of a peer or of a checkpoint. Make such a "
+    "change after the update, in an observer at 'applied', or undo it in a `finally` block"
+)
 
 
 def begin(context: Context) -> Event:
@@ -45,7 +50,9 @@ def begin(context: Context) -> Event:
     if digest := due_digest(context):  # before the forward pass changes the buffers
         _check_weights(context, kind_of(digest) & WHOLE)
     context.copy_if_due()
-    context.snapshot.snapshot()  # last: hashing or saving a tensor with a copy-on-write clone would copy it
+    is_first = not context.trained and not (state.position and context.plan.juniors)  # else a peer has run the body
+    # Last: hashing or saving a tensor with a copy-on-write clone would copy it.
+    context.snapshot.snapshot(is_first=is_first)
     context.optimizer_states = states_of(state.optimizer)
     context.seed()
     parcel, context.parcel = context.parcel, None
@@ -85,8 +92,7 @@ def reduce(context: Context) -> Event:
     update = attempt.finish()
     assert context.loop_structure is not None
     context.loop_structure.check(context.snapshot.weights.named)
-    if context.undone[0] == (context.machine.call, position):
-        _warn_of_lost_changes(context)
+    context.state.attributes.check(has_samples=attempt.step.weight > 0)
     if update.total > 0:
         context.body_guard.check_gradients()
         context.graph_guard.check(is_empty=update.empty)
@@ -149,40 +155,21 @@ def applied(context: Context) -> Event:
 def roll_back(context: Context) -> Event:
     """Roll back an uncommitted step: drop the gradients, and restore the snapshot from before the loop body.
 
-    Return `Done`. If the body was interrupted after it had changed tensors that the snapshot has no copy of, this
-    rank's training state is marked as unusable.
+    Return `Done`. If the body has changed tensors that the snapshot has no copy of, this rank's training state is
+    marked as unusable. It then takes that of a peer, or of the last checkpoint.
     """
     context.state.optimizer.zero_grad()
     if context.attempt is not None:
         context.attempt.pending_buffers.hide()
-    context.snapshot.weights.forget_layout()
+    context.snapshot.forget_layout()
     if sticky_error(context.state.device) is not None:  # the state there is lost, and each copy would raise again
         context.feed(machine.Loading())
         return machine.Done()
-    has_ended = context.attempt is not None and context.attempt.has_ended
-    if changes := context.snapshot.changes(lasting=has_ended):
-        context.undone = (context.machine.call, context.state.position), changes
-    # The body may have left an EMA swapped in. After an error a merged adapter counts too, or it would be saved.
-    needed = context.snapshot if context.machine.interrupted else context.snapshot.weights
-    if not has_ended and not needed.can_roll_back():
-        logger.error(
-            "position %d: the loop body was left while it had changed large tensors that have no copy yet, so this "
-            "rank's state is lost. Put them back in a `finally` block",
-            context.state.position,
-        )
+    if lost := context.snapshot.lost():
+        logger.error(_LOST, context.state.position, " and ".join(lost))
         context.feed(machine.Loading())
     context.snapshot.roll_back()
     return machine.Done()
-
-
-def _warn_of_lost_changes(context: Context) -> None:
-    (_, undone), context.undone = context.undone, (None, set())
-    for lost in sorted(undone - context.snapshot.changes(lasting=True)):
-        logger.warning(
-            "position %d: a failed attempt had changed %s. That was put back, and the next attempt did not change it "
-            "again. Set it by the position, not by a variable",
-            *(context.state.position, lost),
-        )
 
 
 def work(context: Context) -> Event:
@@ -233,7 +220,7 @@ def complete(context: Context) -> Event:
         context.keep_final()
     context.seed("after", now.call + 1)
     context.graph_guard.remove()
-    context.snapshot.weights.forget_layout()
+    context.snapshot.forget_layout()
     if now.stopped:  # peers may still need the group for a collective that has finished here
         context.participants.drop_averager()
     else:

@@ -1,28 +1,21 @@
-"""The snapshot of the optimizer's parameter group options, such as the learning rate."""
+"""Reads and sets the options of the optimizer's parameter groups that the ranks compare, such as the learning rate."""
 
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
-from coxless._internal.state.originals import IN_PLACE
-from coxless.training.state.optimizer_state import state_of
-from coxless.training.state.param_groups import options_in_place
-from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.training_state import TrainingState
 
 HYPERPARAMETERS = ("lr", "weight_decay", "momentum", "betas")
 """The entries of a parameter group that scripts set, and that the ranks compare."""
 
 
-class HyperparameterSnapshot:
-    """The part of a `StepSnapshot` that holds the options of each parameter group."""
+class Hyperparameters:
+    """The `HYPERPARAMETERS` of each parameter group."""
 
     def __init__(self, state: TrainingState) -> None:
         self._optimizer = state.optimizer
-        # All options of each parameter group, since a schedule-free optimizer notes there what it did to the weights.
-        self._entries: list[dict[str, Any]] = []
-        self._originals: list[dict[str, Any]] = []  # the same options, without copies
 
     def now(self) -> list[dict[str, Any]]:
         """Return a copy of each parameter group's present `HYPERPARAMETERS`."""
@@ -37,58 +30,6 @@ class HyperparameterSnapshot:
         for group, kept in zip(self._optimizer.param_groups, values, strict=False):  # a group may have been added
             for name, value in kept.items():
                 group[name] = _updated_in_place(group.get(name), value)
-
-    def changed(self) -> bool:
-        """Whether one of the `HYPERPARAMETERS` differs from the snapshot."""
-        return any(now != _hyperparameters_of(kept) for now, kept in zip(self.now(), self._entries, strict=False))
-
-    def snapshot(self) -> None:
-        """Save all options of each group. Only `HYPERPARAMETERS` and one-element tensors are copied."""
-        self._entries = list(map(dict, self._optimizer.param_groups))
-        for entries in self._entries:
-            entries.pop("params")
-            entries.pop("param_names", None)
-        self._originals = list(map(dict, self._entries))
-        for entries in self._entries:
-            for name, value in entries.items():
-                if name in HYPERPARAMETERS or (isinstance(value, Tensor) and value.numel() == 1):
-                    entries[name] = _cloned(value)
-
-    def roll_back(self) -> None:
-        """Restore the options from the snapshot. An option that the step has added stays."""
-        for group, originals in zip(self._optimizer.param_groups, self._originals, strict=False):
-            group.update(originals)  # first, or `assign` would write into a list or tensor that the step has put in
-        self.assign(self._entries)
-
-    def put_into(self, state: dict[str, Any]) -> None:
-        """Write the snapshot's options into the optimizer's part of a training state dict."""
-        if not all(isinstance(each, dict) and "param_groups" in each for each in self._saved_optimizers(state)):
-            state["optimizer"] = self._state_with_snapshot()  # only the optimizer knows where its format has them
-        kept, originals = iter(self._entries), iter(self._originals)
-        for optimizer, saved in zip(optimizers_of(self._optimizer), self._saved_optimizers(state), strict=True):
-            own = [next(kept, {}) for _ in optimizer.param_groups]
-            if not isinstance(saved, dict):  # a wrapper's own format
-                continue
-            for group, values in zip(saved.get("param_groups", ()), own, strict=False):
-                group.update({name: value for name, value in values.items() if name in group})
-            saved.pop(IN_PLACE, None)
-            if in_place := options_in_place(optimizer, [next(originals, {}) for _ in own]):
-                saved[IN_PLACE] = in_place
-
-    def _saved_optimizers(self, state: dict[str, Any]) -> list[Any]:
-        return [*state["optimizer"].values()] if isinstance(self._optimizer, Optimizers) else [state["optimizer"]]
-
-    def _state_with_snapshot(self) -> Any:
-        """Return the optimizer's state dict, taken while its groups have the snapshot's options."""
-        pairs = list(zip(self._optimizer.param_groups, self._entries, strict=False))
-        present = [dict(group) for group, _ in pairs]
-        try:
-            for group, entries in pairs:
-                group.update({name: value for name, value in entries.items() if name in group})
-            return state_of(self._optimizer)
-        finally:
-            for (group, _), options in zip(pairs, present, strict=True):
-                group.update(options)
 
 
 def _hyperparameters_of(group: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,11 +10,11 @@ from torch.distributed import HashStore
 
 from coxless.training import DataParallel
 from coxless.training.driver import journal
-from coxless.training.state import flat_groups, rollback
+from coxless.training.state import backup, flat_groups, object_snapshots
 from coxless.training.state.backup import ParameterBackup
 from coxless_traces.testkit.gpu import gpu
 from tests.impl.training.loops.returning import assert_close, dies, job, loop
-from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, break_connection, build, loss_of, rows_at
+from tests.impl.training.ranks import TIMEOUT, Crew, Harbour, X, build, loss_of, rows_at
 from tests.impl.training.restart.test_restart import written
 
 pytestmark = pytest.mark.usefixtures("loopback")
@@ -23,7 +23,7 @@ TOTAL = 5
 
 @pytest.fixture(autouse=True)
 def all_is_large(monkeypatch):
-    monkeypatch.setattr(rollback, "SMALL", 0)
+    monkeypatch.setattr(object_snapshots, "SMALL", 0)
     monkeypatch.setattr(journal, "COPIED_BYTES", 0)
 
 
@@ -223,7 +223,7 @@ def test_a_weight_that_numpy_views_stays_where_it_is(store):
 
 
 def test_a_large_frozen_body_into_which_an_adapter_is_merged_is_not_sent(store, monkeypatch):
-    monkeypatch.setattr(rollback, "FROZEN_BODY", 0)
+    monkeypatch.setattr(object_snapshots, "FROZEN_BODY", 0)
 
     def script(crew):
         model, optimizer = build(0)
@@ -247,7 +247,7 @@ def test_a_large_frozen_body_that_an_error_has_left_merged_is_not_saved(store, t
             raise MemoryError
         loss_of(model, rows_at(step.position)).backward()
 
-    monkeypatch.setattr(rollback, "FROZEN_BODY", 0)
+    monkeypatch.setattr(object_snapshots, "FROZEN_BODY", 0)
     model, optimizer = build(0)
     model.body = nn.Parameter(torch.zeros(4), requires_grad=False)
     trainer = DataParallel(Crew(Harbour(store, 1), 0), model, optimizer, checkpoint=tmp_path, every=2)
@@ -256,23 +256,11 @@ def test_a_large_frozen_body_that_an_error_has_left_merged_is_not_saved(store, t
     trainer._driver.close(error.value)
     written()
     assert {torch.load(path)["model"]["body"].sum().item() for path in tmp_path.glob("position-*.pt")} == {0}
-    assert "this rank's state is lost. Put them back in a `finally` block" in caplog.text
-
-
-def test_a_change_of_the_weights_that_only_the_failed_attempt_made_is_told(store, caplog):
-    trainer, model, _ = trainer_of(Crew(Harbour(store, 1), 0))
-    is_pruned = False
-    trainer.local("is_pruned")
-    for step in trainer.steps(1):
-        loss_of(model, rows_at(step.position)).backward()
-        if not is_pruned:
-            model[0].weight.data[0], is_pruned = 0, True
-            break_connection(trainer)
-    assert "a failed attempt had changed the weights. That was put back" in caplog.text
+    assert "changed frozen parameters for the first time" in caplog.text
 
 
 def on_a_device():
-    rollback.DEVICE_WEIGHTS = 0
+    backup.DEVICE_WEIGHTS = 0
     model = nn.Linear(2, 1).to(gpu())
     trainer = DataParallel(Crew(Harbour(HashStore(), 1), 0), model, torch.optim.SGD(model.parameters(), lr=0.1))
     snapshot, seen = trainer._driver.snapshot, []
@@ -298,9 +286,9 @@ def reordered_on_a_device():
         values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
         for changed in (values, values.flip(0), values.roll(1, 1), values.t().reshape(shape)):
             weight = nn.Parameter(values.to(gpu()))
-            (backup := ParameterBackup()).take([weight], most_on_device=0)
+            (kept := ParameterBackup()).take([weight], most_on_device=0)
             weight.data.copy_(changed)
-            seen.append(backup.is_complete())
+            seen.append(kept.is_complete())
     return seen
 
 
@@ -312,7 +300,7 @@ def test_weights_on_a_device_that_were_only_reordered_count_as_changed(crew):
 @pytest.mark.parametrize("view", [torch.t, torch.flatten, lambda each: each[:1]], ids=["t", "flatten", "slice"])
 def test_a_parameter_that_was_replaced_by_a_view_of_itself_is_rolled_back(view):
     weight = nn.Parameter(torch.arange(4.0).reshape(2, 2).clone())
-    (backup := ParameterBackup()).take([weight], most_on_device=0)
+    (kept := ParameterBackup()).take([weight], most_on_device=0)
     weight.data = view(weight.data)
-    backup.restore()
+    kept.restore()
     assert weight.tolist() == [[0, 1], [2, 3]] and weight.is_contiguous()

@@ -12,7 +12,7 @@ from tests.impl.training.ranks import Crew, Harbour
 pytestmark = pytest.mark.usefixtures("loopback")
 
 
-def rates(store: Any, first: Any, *, in_each_attempt: bool) -> list[float]:
+def rates(store: Any, first: Any) -> list[float]:
     """The rate after each of three updates. The second one halves it, and fails once."""
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=first)
@@ -21,7 +21,7 @@ def rates(store: Any, first: Any, *, in_each_attempt: bool) -> list[float]:
     trainer.local("failed")
     for step in trainer.steps(3):
         with step:
-            if step.position == 1 and (in_each_attempt or not failed):
+            if step.position == 1:
                 optimizer.param_groups[0]["lr"] /= 2
             if step.position == 1 and not failed:
                 failed = True
@@ -31,14 +31,13 @@ def rates(store: Any, first: Any, *, in_each_attempt: bool) -> list[float]:
     return seen
 
 
-def test_a_step_that_is_repeated_halves_the_rate_once(store: Any, caplog: pytest.LogCaptureFixture) -> None:
-    assert rates(store, 1.0, in_each_attempt=True) == [1.0, 0.5, 0.5]
-    assert "did not change it again" not in caplog.text
+def test_a_step_that_is_repeated_halves_the_rate_once(store: Any) -> None:
+    assert rates(store, 1.0) == [1.0, 0.5, 0.5]
 
 
 def test_a_rate_that_is_a_tensor_stays_that_tensor(store: Any) -> None:
     rate = torch.tensor(1.0)
-    assert rates(store, rate, in_each_attempt=True) == [1.0, 0.5, 0.5]
+    assert rates(store, rate) == [1.0, 0.5, 0.5]
     assert rate == 0.5
 
 
@@ -87,11 +86,6 @@ def test_a_rollback_does_not_write_into_an_option_that_the_failed_step_has_put_i
                 raise MemoryError
             model(torch.ones(1)).backward()
     assert seen == [(0.5, 0.25), (0.5, 0.25)]
-
-
-def test_a_change_that_only_the_failed_attempt_made_is_told(store: Any, caplog: pytest.LogCaptureFixture) -> None:
-    assert rates(store, 1.0, in_each_attempt=False) == [1.0, 1.0, 1.0]
-    assert caplog.text.count("did not change it again") == 1
 
 
 @pytest.mark.parametrize("several", [False, True])

@@ -9,8 +9,9 @@ import pytest
 import torch
 from torch import nn
 
+from coxless.errors import StateLostError
 from coxless.training import DataParallel
-from coxless.training.state.rollback import SMALL
+from coxless.training.state.object_snapshots import SMALL
 from tests.impl.training.joining import TOTAL, learn, with_a_joiner
 from tests.impl.training.ranks import Crew, Harbour, break_connection, build
 
@@ -73,34 +74,29 @@ def test_a_large_best_state_that_a_failed_attempt_has_replaced_comes_back_withou
     assert not caplog.messages
 
 
-def test_small_values_are_rolled_back_beside_a_large_one_that_cannot_be(store, caplog):
+def test_a_large_value_that_each_step_writes_is_rolled_back_in_the_first_step_too(store):
     trainer = trainer_alone(store)
-    kept = trainer.keep(large=torch.zeros(LARGE), count=0, total=torch.zeros(()))
+    kept = trainer.keep(large=torch.zeros(LARGE), count=0)
     kept.large.share_memory_()  # so it has no copy-on-write clone, as on a GPU
-    for _ in steps_failing_at(trainer, 3, 0):
+    for _ in steps_failing_at(trainer, 3, 0, 0, 1):
         kept.large += 1
         kept.count += 1
-        kept.total += 1
-    assert (kept.count, kept.total.item()) == (3, 3)
-    assert sum("changed a kept value, which is too much to be put back" in told for told in caplog.messages) == 1
+    assert (kept.count, kept.large.unique().item()) == (3, 3)
 
 
 @pytest.mark.parametrize(
-    ("fails", "is_shared", "writes", "warnings"),
-    [((2, 3, 3), True, 4, 0), ((1, 1, 3), True, 5, 1), ((1, 1, 3), False, 4, 0)],
+    ("fails", "is_shared", "is_lost"), [((2, 3, 3), True, False), ((1,), True, True), ((1, 1, 3), False, False)]
 )
-def test_a_large_registered_object_is_copied_from_its_second_write_on(
-    store, caplog, fails, is_shared, writes, warnings
-):
-    """Positions 1 to 4 write. Without copy-on-write the very first write cannot be undone, and that is told."""
+def test_a_large_registered_object_is_copied_from_its_second_write_on(store, fails, is_shared, is_lost):
+    """Positions 1 to 4 write. Without copy-on-write the very first write cannot be undone, and the training stops."""
     trainer, average = trainer_alone(store), nn.Module()
     average.register_buffer("weight", torch.zeros(LARGE).share_memory_() if is_shared else torch.zeros(LARGE))
     trainer.register("average", average)
-    for step in steps_failing_at(trainer, 5, *fails):
-        if step.position:
-            average.weight += 1
-    assert average.weight.unique().item() == writes
-    assert sum("too much to be put back" in told for told in caplog.messages) == warnings
+    with pytest.raises(StateLostError) if is_lost else nullcontext():
+        for step in steps_failing_at(trainer, 5, *fails):
+            if step.position:
+                average.weight += 1
+    assert (trainer.position, average.weight.unique().item()) == ((1, 1) if is_lost else (5, 4))
 
 
 def test_values_reach_a_rank_that_joins(store):

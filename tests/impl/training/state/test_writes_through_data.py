@@ -5,7 +5,7 @@ import torch
 from torch import nn
 from torch.testing._internal.two_tensor import TwoTensor
 
-from coxless.training.state import rollback
+from coxless.training.state import object_snapshots
 from coxless.training.state.buffers import Snapshot
 from coxless.training.state.contents import Contents
 from coxless.training.state.rollback import StepSnapshot
@@ -17,8 +17,8 @@ def frozen(*shape):
 
 
 @pytest.mark.parametrize("body_bytes", [1 << 30, 1 << 20], ids=["a small body", "a large body"])
-def test_a_moving_average_is_rolled_back_and_a_large_frozen_body_is_not_copied_for_it(monkeypatch, caplog, body_bytes):
-    monkeypatch.setattr(rollback, "FROZEN_BODY", body_bytes)
+def test_a_moving_average_is_rolled_back_and_a_large_frozen_body_is_not_copied_for_it(monkeypatch, body_bytes):
+    monkeypatch.setattr(object_snapshots, "FROZEN_BODY", body_bytes)
     model, average = nn.Linear(2, 1), nn.Module()
     model.body, model.teacher = frozen(1 << 19), frozen(64, 8)
     average.weight = nn.Parameter(frozen(1 << 10, 1 << 9).t(), requires_grad=False)
@@ -32,20 +32,21 @@ def test_a_moving_average_is_rolled_back_and_a_large_frozen_body_is_not_copied_f
         snapshot.note_writes()
         if fails:
             snapshot.roll_back()
-    assert (model.teacher.unique().tolist(), average.weight.unique().tolist(), caplog.messages) == ([3], [3], [])
+    assert (model.teacher.unique().tolist(), average.weight.unique().tolist()) == ([3], [3])
     snapshot.put_into(sent := state.state_dict())
     assert sent["model"]["teacher"].unique().tolist() == [2]
     assert (sent["model"]["body"].data_ptr() == model.body.data_ptr()) == (body_bytes < model.body.nbytes)
 
 
-def test_a_first_write_that_cannot_be_rolled_back_is_logged(caplog):
+def test_a_first_write_that_cannot_be_rolled_back_is_named_unless_it_was_undone():
     model = nn.Linear(2, 1)
     model.teacher = frozen(1 << 19).share_memory_()  # so it has no copy-on-write clone, as on a GPU
     snapshot = StepSnapshot(TrainingState(model, torch.optim.SGD([model.weight], lr=0.1), None))
     snapshot.snapshot()
+    model.teacher.add_(1).sub_(1)
+    assert not snapshot.lost()
     model.teacher.data.add_(1)
-    snapshot.roll_back()
-    assert "had changed frozen parameters, which is too much to be put back" in caplog.text
+    assert snapshot.lost() == ["frozen parameters"]
 
 
 def test_a_frozen_wrapper_subclass_is_rolled_back_although_it_has_no_address():
@@ -66,31 +67,32 @@ def with_a_large_teacher():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("through", [lambda tensor: tensor.data, lambda tensor: tensor.numpy()], ids=["data", "numpy"])
-def test_a_late_write_to_one_element_is_never_lost_silently(caplog, through):
+def test_a_late_write_to_one_element_is_never_lost_silently(through):
     teacher, snapshot = with_a_large_teacher()
     view = through(teacher)
     for _ in range(9):
         snapshot.snapshot()
         snapshot.note_writes()
-    snapshot.roll_back()
-    assert not caplog.messages
-    for _ in range(2):  # the first attempt is told, and the second rolled back
+    assert not snapshot.lost()
+    for lost in (["frozen parameters"], []):
         snapshot.snapshot()
         view[7] += 1
+        assert snapshot.lost() == lost
         snapshot.roll_back()
-    assert (teacher.sum().item(), len(caplog.messages)) == (1, 1)
+    assert teacher.sum().item() == 1
 
 
 @pytest.mark.parametrize(("writes", "is_copied"), [((1,), False), ((1, 3), False), ((1, 2), True)])
-def test_writes_between_steps_are_no_loss_and_cause_copies_only_if_they_follow_each_step(caplog, writes, is_copied):
+def test_writes_between_steps_are_no_loss_and_cause_copies_only_if_they_follow_each_step(writes, is_copied):
     teacher, snapshot = with_a_large_teacher()
     for step in range(5):
         if step in writes:
             teacher.add_(1)
         snapshot.snapshot()
     snapshot.put_into(sent := {"model": {"teacher": None}, "buffers": {}, "optimizer": {}})
+    assert not snapshot.lost()
     snapshot.roll_back()
-    assert (teacher[0].item(), caplog.messages) == (len(writes), [])
+    assert teacher[0].item() == len(writes)
     assert (sent["model"]["teacher"].data_ptr() != teacher.data_ptr()) == is_copied
 
 
