@@ -80,8 +80,9 @@ class DataParallel:
     weights differ get DivergedError, and a weight that is NaN raises NoProgressError.
 
     A failed step, or an exception that leaves the loop, rolls back what the loop body has changed. Large tensors on a
-    GPU, and frozen parameters above 64 MiB, are backed up only after a step was seen to write to them. If a step that
-    writes them fails before that, the log says so. State that is received or loaded is moved to the model's device.
+    GPU, and frozen parameters above 64 MiB, are backed up only after a step was seen to write to them. If that very
+    step fails, the rank needs the state of a peer or of a checkpoint, and otherwise raises StateLostError. A module's
+    plain attributes are state once they have changed. State that is received or loaded is moved to the model's device.
 
     After the loop body, buffers are copied from the lowest rank with samples, as in torch's DistributedDataParallel.
     The global random generators are seeded by the position, so a retried step draws the same numbers, and an optimizer

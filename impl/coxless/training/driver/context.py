@@ -151,11 +151,6 @@ class Context(ABC):
         self.optimizer_states: list[object] = []  # each optimizer's `state` when the attempt began
         self.at_break: dict[int, FinalState] = {}  # by global step: a copy of the checkpoint after a `break`
         self.trained = False  # whether this process has applied an update
-        self.undone: tuple[tuple[int, int] | None, set[str]] = None, set()
-        """The index of the trainer call and the global step of a rollback, and the changes that it undid.
-
-        The global step alone is ambiguous: after a `break`, the next loop begins at the same one.
-        """
         self._warned: set[str] = set()
         if storage.saver is not None:
             weak = weakref.ref(self)

@@ -130,6 +130,7 @@ class Driver(Context):
                 self.attempt.pending_buffers.take()
             breaks.note(self)
             self.save_at_break()
+            self.snapshot.optimizers.remove_proxies()
             self.broke = True
             self.body_guard.release()
             self.termination.uninstall()

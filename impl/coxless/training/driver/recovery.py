@@ -245,7 +245,8 @@ def fail(context: Context) -> NoReturn:
         _late(context, ending)
     if context.plan.source.freshness == Freshness.TORN:
         raise StateLostError(
-            "an update was interrupted half-way and nobody holds the state: load_state_dict a checkpoint"
+            "an update was interrupted half-way, or a failed step could not be rolled back (the log says which), and "
+            "nobody holds the state: load_state_dict a checkpoint"
         )
     raise StateLostError(
         "every rank that held the state is gone. The training had come to position "
