@@ -35,7 +35,7 @@ OF_OTHER_LIBRARIES = {
 }
 NO_ATTRIBUTES = {"_total", "_incarnation", "_deprecated", "_GLOBAL", "_DEREF", "_StridedShard", "_initialized"}
 """Parts of other names, a word of the savepoint format, and a flag that the standby asks any module for."""
-OURS = {"_declare", "_cut", "_sum", "_driver", "_console", "_spawned_server", "_lane"}
+OURS = {"_declare", "_cut", "_asked_first", "_sum", "_driver", "_console", "_spawned_server", "_lane"}
 """Ours, and used across folders."""
 OF_FRAMES = re.compile(
     r"f_(back|code|globals|lasti|lineno|locals)|co_\w+|gi_frame|__code__|_getframe|_current_frames|currentframe"

@@ -1,8 +1,6 @@
 """Finds the line of a `break`, and ends a job whose `break` cannot take effect."""
 
-import inspect
-import traceback
-
+from coxless._internal.introspection import frames
 from coxless.errors import LoopRuleError, StateLostError, UnfinishedJobError
 from coxless.protocol.notes import BROKE, FIRST_BROKE
 from coxless.training.driver import loop
@@ -15,7 +13,7 @@ from coxless.training.machine.state import Loaded, Phase, Status
 
 def is_asking_for_an_item() -> bool:
     """Return whether the script is in a call of a `Loop`'s iterator, and so has neither left nor dropped it."""
-    return any(frame.f_globals is vars(loop) for frame, _ in traceback.walk_stack(None))
+    return frames.is_called_from(loop)
 
 
 def _line_of_the_script() -> str:
@@ -23,10 +21,9 @@ def _line_of_the_script() -> str:
 
     For a `break` inside of a `with` block, Python gives the line of the `with`.
     """
-    for frame, line in traceback.walk_stack(None):
-        is_ours = str(frame.f_globals.get("__name__")).startswith("coxless.")
-        if not (is_ours or frame.f_code.co_flags & inspect.CO_GENERATOR):
-            return f"{frame.f_code.co_filename}:{line}"
+    for frame in frames.stack():
+        if not (frames.module_of(frame).startswith("coxless.") or frames.is_generator(frame)):
+            return frames.line_of(frame)
     return "an unknown line"
 
 

@@ -4,7 +4,6 @@ The moments are too large to copy in each step, and hardly a loop body touches t
 during the body, and they are copied when the script first uses that.
 """
 
-import sys
 from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import contextmanager
 from itertools import chain
@@ -12,6 +11,7 @@ from typing import Any
 
 from torch import Tensor
 
+from coxless._internal.introspection import frames
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import INNER_SCHEDULERS, version_of, write_count
 from coxless._internal.trees.mapping import mapped
@@ -159,16 +159,13 @@ def _versions_of(tensors: list[Tensor]) -> list[int]:
         return list(map(version_of, tensors))
 
 
-def _line_of_the_script() -> object:
+def _line_of_the_script() -> str | None:
     """Return the line that uses a proxy, directly or through torch. None if coxless does, which only reads."""
-    frame: Any = sys._getframe(1)
-    while frame.f_back is not None and (frame.f_globals is globals() or _package_of(frame) == "torch"):
-        frame = frame.f_back
-    return None if _package_of(frame) == "coxless" else (frame.f_code, frame.f_lineno)
-
-
-def _package_of(frame: Any) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+    for frame in frames.stack():
+        package = (module := frames.module_of(frame)).partition(".")[0]
+        if package != "torch" and module not in (__name__, frames.__name__):
+            return None if package == "coxless" else frames.line_of(frame)
+    return "torch"
 
 
 def _behind(state: Any) -> Any:

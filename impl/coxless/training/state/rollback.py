@@ -1,7 +1,6 @@
 """The snapshot from which a failed step is rolled back: everything that a loop body can change, except gradients."""
 
 import math
-import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import filterfalse
@@ -11,11 +10,8 @@ from typing import Any
 from torch import Tensor
 
 from coxless._internal.identity import Identities
-from coxless._internal.state.originals import IN_PLACE
-from coxless._internal.trees.packing import pack
 from coxless.training.state import backup
 from coxless.training.state.attributes.held import ATTRIBUTES
-from coxless.training.state.hyperparameters import Hyperparameters
 from coxless.training.state.object_snapshots import FrozenSnapshot, ObjectSnapshot, ValuesSnapshot
 from coxless.training.state.optimizer_snapshot import OptimizerSnapshot
 from coxless.training.state.structure import loose_parameters
@@ -35,7 +31,6 @@ class StepSnapshot:
         """Prepare to snapshot and roll back `state`, without taking a snapshot yet."""
         self._state = state
         self.buffers = _Buffers(state)
-        self.hyperparameters = Hyperparameters(state)
         self.optimizers = OptimizerSnapshot(state)
         self.weights = weights = _Weights(state)
         self._attributes = _Attributes(state)
@@ -143,24 +138,6 @@ class StepSnapshot:
         """
         for part in self._objects:
             part.forget_digests()
-
-    def settings(self) -> dict[str, Any]:
-        """Return the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values, which all ranks must share."""
-        values = {"values": self._state.values.state_dict(), IN_PLACE: self._state.values_in_place()}
-        return {"hyperparameters": self.hyperparameters.now(), **values}
-
-    def settings_digest(self) -> int:
-        """Return a 32-bit checksum of the optimizer's `HYPERPARAMETERS` and the `DataParallel.keep` values.
-
-        To avoid a device sync, it skips a hyperparameter that is a tensor, and the contents of kept tensors.
-        """
-        plain, values = self.hyperparameters.without_tensors(), self._state.values.state_dict()
-        return zlib.crc32(f"{plain}{pack(values)[0] if values else ''}".encode())
-
-    def take_settings(self, settings: dict[str, Any]) -> None:
-        """Adopt the optimizer hyperparameters and `DataParallel.keep` values from another rank's `settings()`."""
-        self.hyperparameters.assign(settings["hyperparameters"])
-        self._state.load_values(settings["values"], settings[IN_PLACE])
 
 
 class _Tensors:

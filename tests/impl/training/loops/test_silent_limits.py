@@ -85,9 +85,7 @@ def token_mean(model, rows):
 
 
 @pytest.mark.parametrize("sets_weight", [False, True], ids=["by samples", "step.weight"])
-def test_ranks_with_a_mask_of_their_own_count_by_their_samples_unless_the_step_has_a_weight(
-    store, sets_weight
-):
+def test_ranks_with_a_mask_of_their_own_count_by_their_samples_unless_the_step_has_a_weight(store, sets_weight):
     def script(crew):
         trainer = trainer_of(crew)
         for step in trainer.steps(1):
