@@ -226,6 +226,13 @@ class Attempt:
         if missing := self._missing():
             self.failure = self.death = CollectiveError(death_of(missing[0]))
             self._host.crew.expect_no_update()  # the iteration that has failed counts already
+        elif self._pending == AVERAGE and self._lacks_only_ranks:
+            self.failure = None
+
+    @property
+    def _lacks_only_ranks(self) -> bool:
+        """Whether nothing has failed, except that an `evaluate` or `once` may have been completed without a rank."""
+        return self.failure in (None, self.death) and all(result is not None for _, result in self._log)
 
     def _missing(self) -> list[int]:
         return sorted({*self.roster} - {row.rank for row in self._host.participants.rows})
@@ -321,7 +328,7 @@ class Attempt:
         self._ratios = self._passes.check(counts=self.failure is None, is_global=self._gathers is not None)
         self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
-        need = self._host.average_needs if early and self.failure is None else None
+        need = self._host.average_needs if early and self._lacks_only_ranks else None
         averaged = self.collective(AVERAGE, lambda: self._average(early=early), need)
         fields, self.reported, self._buffers_from = averaged or (None, {}, None)
         self.update = None if fields is None else Update(*fields)
@@ -433,7 +440,8 @@ class Attempt:
                 f"{name} comes while the gradients are on their way: call it before the forward pass, or after "
                 "step.average()"
             )
-        if not self.unwinds and self.is_in_vain:
+        is_awaited = "roster" in self._parcel and len(self._log) <= len(self._parcel["log"])  # by a suspended rank
+        if not self.unwinds and self.is_in_vain and not is_awaited:
             self._connected = False
             return self.collective(name, perform, None)
         is_late = self._said is not None

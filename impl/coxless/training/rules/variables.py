@@ -56,7 +56,8 @@ class VariableGuard:
     def _held(self) -> State:
         state = self._state
         schedulers = schedulers_of(state.scheduler)
-        roots = [self._crew, state.model, *optimizers_of(state.optimizer), *schedulers, *state.registered.values()]
+        roots = [self._crew, state.model, *optimizers_of(state.optimizer), *schedulers]
+        roots += [getattr(each, "__wrapped__", each) for each in state.registered.values()]
         roots += [] if state.scaler is None else [state.scaler.scaler]
         kept = list(_mutable(state.values.state_dict()))
         given = [each for each in kept if each in state.originals]

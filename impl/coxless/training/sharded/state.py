@@ -191,16 +191,16 @@ class _Sharded:
     """Wraps an object whose state dict has DTensors, so that it saves and loads this rank's shards as plain tensors."""
 
     def __init__(self, thing: Any) -> None:
-        self._thing = thing
+        self.__wrapped__ = thing
 
     def state_dict(self) -> dict[str, Any]:
-        state: dict[str, Any] = self._thing.state_dict()
+        state: dict[str, Any] = self.__wrapped__.state_dict()
         return {name: local(each).detach() if is_dtensor(each) else each for name, each in state.items()}
 
     def load_state_dict(self, state_dict: Mapping[str, Any], **options: bool) -> None:
-        own = {name: each for name, each in self._thing.state_dict().items() if is_dtensor(each)}
+        own = {name: each for name, each in self.__wrapped__.state_dict().items() if is_dtensor(each)}
         whole = {name: _like(own[name], each) if name in own else each for name, each in state_dict.items()}
-        load_weights(self._thing, whole, **options)
+        load_weights(self.__wrapped__, whole, **options)
 
 
 def _like(other: Any, shard: Tensor) -> Any:
