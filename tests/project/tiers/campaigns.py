@@ -61,7 +61,7 @@ _SEEDS = (
         for target in ("", "--target tcp")
     ),
     *(f"{{python}} -m coxless hypothesis training {_SEARCH} 30 --target {each}" for each in ("tcp", "etcd")),
-    "{python} -m coxless_traces.simulation.generated.sharded --seed {seed} --scripts 2",
+    "{python} -m coxless_traces.simulation.generated.real --seed {seed} --scripts 2",
     f"{{python}} -m coxless fuzz {_SEARCH} 15",
     "{python} -m coxless_traces.simulation.campaign --seed {seed} --minutes 2 --out out/bench",
 )

@@ -114,6 +114,8 @@ def _report(total: Verdict, *, verbose: bool) -> str:
         "compared": f"{counted(counts['values'], 'value')} and {counted(counts['states'], 'checkpoint')}",
         "faults": "none",
     }
+    if counts["refusals"]:
+        rows["refused"] = f"{counts['refusals']} that broke a rule of the loop, before any wrong update"
     if total.faults.total():
         rows["faults"] = ", ".join(f'{count} "{kind}"' for kind, count in total.faults.most_common())
         rows["they struck"] = ", ".join(f"{count} {_MOMENTS[at]}" for at, count in total.moments.most_common())
@@ -121,6 +123,7 @@ def _report(total: Verdict, *, verbose: bool) -> str:
     if verbose:
         rows["also"] = (
             f"{counted(counts['failed attempts'], 'failed attempt')}, {counted(counts['restarts'], 'restart')}, and "
-            f"{counted(counts['faults left out'], 'fault')} left out, at moments that the guarantees do not cover"
+            f"{counted(counts['faults left out'], 'fault')} left out, at moments that the guarantees do not cover. "
+            f"{counted(counts['calm'], 'script')} met no fault"
         )
     return "\n".join(fill(f"{name + ':':12} {text}", 110, subsequent_indent=" " * 13) for name, text in rows.items())

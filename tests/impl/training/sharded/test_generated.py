@@ -2,7 +2,7 @@
 
 import pytest
 
-from coxless_traces.simulation.generated.sharded import differences, run, script_of
+from coxless_traces.simulation.generated.real import differences, run, script_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.usefixtures("quick_processes")]
 

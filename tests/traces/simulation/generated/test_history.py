@@ -69,6 +69,16 @@ def test_a_value_is_compared_with_the_updates_that_were_in_the_model_when_it_was
     ]
 
 
+def test_an_update_that_is_repeated_with_another_rounding_replaces_the_later_ones():
+    history, place = History(), Place(0, 0)
+    history.committed(first := Attempt(place, (0, 1), mean=((1.0,),)))
+    update(history, 1, (0, 1))
+    history.committed(Attempt(place, (0, 1)))  # a rank that has not seen the mean
+    assert history.updates == {**first.choices, Place(0, 1): (0, 1)}
+    history.committed(second := Attempt(place, (0, 1), mean=((1.01,),)))
+    assert history.updates == second.choices
+
+
 def test_a_value_that_needs_a_committed_step_is_compared_only_in_one():
     history, attempt = History(), Attempt(Place(0, 0), (0,))
     see(history, 0, 7.0, attempt)

@@ -9,10 +9,12 @@ from unittest.mock import patch
 import pytest
 
 from coxless_traces.simulation.generated import vocabulary as words
+from coxless_traces.simulation.generated.broken_rules import BROKEN_RULES
 from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.search import check_program
 from coxless_traces.simulation.generated.simulated import check
 from coxless_traces.simulation.generated.source import source_of, train_of
+from coxless_traces.simulation.run import frozen_heap
 from tests.traces.simulation.apart import apart
 
 pytestmark = pytest.mark.slow
@@ -26,49 +28,92 @@ TWO_REPLICAS = Cluster(4, hosts=2, sharded=True)
 BUFFERS = frozenset({"norm", "counts", "dropout", "buckets", "checkpoints"})
 
 
-def survives(*loops, features=BUFFERS, cluster=THREE_RANKS, **more):
-    verdict = apart(check_program, Program(cluster, loops, frozenset(features), **more))
-    assert verdict.wrong == [], "\n".join(verdict.log)
-    return verdict
+def program(*loops, features=BUFFERS, cluster=THREE_RANKS, **more):
+    return Program(cluster, loops, frozenset(features), **more)
+
+
+def check_each(programs):
+    with frozen_heap():
+        return list(map(check_program, programs))
+
+
+def all_survive(*programs):
+    """One process runs them all, since it takes longer to start than several scripts do."""
+    verdicts = apart(check_each, programs)
+    for each, verdict in zip(programs, verdicts, strict=True):
+        assert verdict.wrong == [], "\n".join([source_of(each), *verdict.log])
+    return verdicts
+
+
+def survives(*loops, **more):
+    return all_survive(program(*loops, **more))[0]
 
 
 def statements(*names):
     return tuple(map(Statement, names))
 
 
-@pytest.mark.parametrize("passes", words.PASSES)
-def test_each_kind_of_forward_and_backward_pass(passes):
-    verdict = survives(Loop(5, passes, with_step=passes == "gather", faults=FAULTS))
-    assert verdict.faults.total() == 3 and verdict.counts["transfers"] >= 2
+def test_each_kind_of_forward_and_backward_pass():
+    loops = (Loop(5, passes, with_step=passes == "gather", faults=FAULTS) for passes in words.PASSES)
+    for verdict in all_survive(*map(program, loops)):
+        assert verdict.faults.total() == 3 and verdict.counts["transfers"] >= 2
 
 
 @pytest.mark.parametrize("with_step", [False, True])
-@pytest.mark.parametrize("part", range(3))
-def test_each_statement_of_a_loop_body(part, with_step):
-    before, after = statements(*words.BEFORE)[part::3], statements(*words.AFTER)[part::3]
-    loop = Loop(5, "plain", before, True, after, with_step, then=tuple(words.BETWEEN)[part::3], faults=FAULTS)
-    assert survives(loop, Loop(2)).faults.total() == 3
+def test_each_statement_of_a_loop_body(with_step):
+    def of(part):
+        before, after = statements(*words.BEFORE)[part::3], statements(*words.AFTER)[part::3]
+        loop = Loop(5, "plain", before, True, after, with_step, then=tuple(words.BETWEEN)[part::3], faults=FAULTS)
+        return program(loop, Loop(2))
+
+    assert [verdict.faults.total() for verdict in all_survive(*map(of, range(3)))] == [3, 3, 3]
 
 
-@pytest.mark.parametrize("part", range(4))
-def test_each_feature_optimizer_and_loader(part):
-    optimizer, loader = list(words.OPTIMIZERS)[part], list(words.LOADERS)[part]
-    loop = Loop(5, stop=("", "position", "report", "sum")[part], faults=FAULTS)
-    more = {"optimizer": optimizer, "loader": loader, "scheduler": list(words.SCHEDULERS)[part % 3]}
-    features = {*words.OPTIONAL[part::4], *words.OPTIONAL[part // 2 :: 2]}
-    assert survives(loop, Loop(2), features=features, cluster=Cluster(3, large=part > 1), **more).faults.total() == 3
+def test_each_feature_optimizer_scheduler_precision_and_loader():
+    def of(part):
+        tables = {"optimizer": words.OPTIMIZERS, "loader": words.LOADERS, "scheduler": words.SCHEDULERS}
+        more = {name: list(table)[part % len(table)] for name, table in tables.items()}
+        more["precision"] = list(words.PRECISIONS)[part % len(words.PRECISIONS)]  # float32 gradients go to an SGD
+        loop = Loop(5, stop=("", "position", "report", "sum")[part % 4], faults=FAULTS)
+        features = {*words.OPTIONAL[part::4], *words.OPTIONAL[part // 2 % 2 :: 2]}
+        return program(loop, Loop(2), features=features, cluster=Cluster(3, large=part > 1), every=1 + part, **more)
+
+    assert {verdict.faults.total() for verdict in all_survive(*map(of, range(len(words.OPTIMIZERS))))} == {3}
 
 
-@pytest.mark.parametrize(
-    "cluster", [Cluster(4, hosts=2), Cluster(3, store="etcd"), Cluster(3, launcher=False)], ids=str
-)
-def test_each_kind_of_cluster(cluster):
-    assert survives(Loop(5, faults=FAULTS[:2]), cluster=cluster).faults.total() >= 1
+def test_each_kind_of_cluster():
+    clusters = Cluster(4, hosts=2), Cluster(3, store="etcd"), Cluster(3, launcher=False)
+    loop = Loop(2, then=("evaluate",), faults=FAULTS[:2], epochs=3)
+    for verdict in all_survive(*(program(loop, cluster=each) for each in clusters)):
+        assert verdict.faults.total() >= 1 and verdict.counts["updates"] == 6
 
 
-@pytest.mark.parametrize("mistake", words.MISTAKES)
-def test_a_mistake_gets_its_error(mistake):
-    survives(Loop(3, with_step=words.MISTAKES[mistake].with_step), mistake=mistake)
+def test_each_mistake_gets_its_error():
+    all_survive(*(program(Loop(3, with_step=each.with_step), mistake=name) for name, each in words.MISTAKES.items()))
+
+
+def test_each_broken_rule_is_refused_before_a_wrong_update_although_a_rank_has_died_in_the_first_step():
+    kill = Injection("kill", 1, step=0, line=0, at="collective", after=0, lasts=0.1)
+    programs = [program(Loop(1, faults=(kill,)), Loop(3, name), features=()) for name in BROKEN_RULES]
+    for verdict in all_survive(*programs):
+        assert (verdict.counts["refusals"], verdict.faults.total()) == (1, 1)
+
+
+def test_a_rank_that_joins_makes_the_once_in_which_a_survivor_waits_although_the_step_has_failed():
+    away = Injection("kill", 2, step=1, line=0, at="line", after=0, lasts=8.0)
+    hangs = Injection("hang", 0, step=3, line=0, at="line", after=0, lasts=90.0)
+    assert survives(Loop(4, before=statements("once"), faults=(away, hangs)), features=()).faults.total() == 2
+
+
+def test_a_break_leaves_the_buffers_of_the_lowest_rank_although_that_has_died_before_a_once():
+    kill = Injection("kill", 0, step=1, line=0, at="line", after=0, lasts=0.7)
+    loop = Loop(1, before=statements("once"), stop="sum", faults=(kill,))
+    assert survives(loop, features={"counts", "norm"}).faults.total() == 1
+
+
+def test_a_twin_of_a_sharded_model_is_evaluated_and_updated_through_a_kill():
+    loop = Loop(4, before=statements("evaluate the twin", "update the twin"), faults=(IN_A_COLLECTIVE,))
+    assert survives(loop, cluster=TWO_REPLICAS).faults.total() == 1
 
 
 def test_the_survivors_of_a_rank_that_never_returns_finish_or_save_their_state():
@@ -126,7 +171,8 @@ def test_a_large_kept_tensor_from_a_checkpoint_is_rolled_back():
 
 
 def test_a_scaler_forgets_the_unscaling_of_a_skipped_batch():
-    survives(Loop(4, "skipped batch", averages=True, after=statements("clip")), features={"scaler"})
+    loops = (Loop(4, passes, averages=True, after=statements("clip")) for passes in ("skipped batch", "micro-batches"))
+    all_survive(*(program(loop, features={"scaler"}, batch_size=2) for loop in loops))  # one rank has no samples
 
 
 def test_a_rank_that_joins_a_skipped_batch_rolls_its_buffers_back_too():
@@ -177,10 +223,40 @@ def test_replicas_that_diverge_in_one_shard_save_all_their_shards():
     assert sorted(folders.values()) == [2, 2]
 
 
-def edited(program, old, new):
-    source = source_of(program)
+def edited(original, old, new):
+    source = source_of(original)
     assert old in source
-    return check(train_of(source.replace(old, new)), program.cluster)
+    return check(train_of(source.replace(old, new)), original.cluster)
+
+
+def what_the_checks_say():
+    """Of scripts in which the library, as the checks see it, does something wrong."""
+    backward, two = "loss.backward()", program(Loop(3), features=(), cluster=Cluster(2))
+    refuses = f"{backward}\n        if step.position == 1 and not job.is_reference:\n            raise refusal"
+    error = "    from coxless.errors import LoopRuleError\n    refusal = LoopRuleError('the culprit')\n"
+
+    def refused(announced):
+        source = source_of(two).replace(backward, refuses).replace("    trainer =", f"{error}{announced}    trainer =")
+        return check(train_of(source), two.cluster).wrong
+
+    return {
+        "a warning": edited(two, backward, f"{backward}; trainer.reported.mean('los')").wrong,
+        "a rounded gradient": edited(
+            two._replace(precision="bfloat16"), backward, "(loss * (1 + job.is_reference / 16)).backward()"
+        ).wrong,
+        "a refusal of a sound loop": refused(""),
+        "another culprit": refused("    job.breaks_a_rule(culprit='somebody')\n"),
+        "the right culprit": refused("    job.breaks_a_rule(culprit='culprit')\n"),
+    }
+
+
+def test_the_checks_notice_a_warning_a_small_error_in_bfloat16_and_a_wrong_refusal():
+    said = {name: "\n".join(wrong) for name, wrong in apart(what_the_checks_say).items()}
+    assert "the library has warned" in said["a warning"]
+    assert "in plain torch" in said["a rounded gradient"]
+    assert "LoopRuleError: the culprit" in said["a refusal of a sound loop"]
+    assert "does not name 'somebody'" in said["another culprit"]
+    assert said["the right culprit"] == ""
 
 
 def edited_where_hashes_fail(*arguments):
@@ -190,10 +266,10 @@ def edited_where_hashes_fail(*arguments):
 
 @pytest.mark.parametrize("run", [edited, edited_where_hashes_fail])
 def test_the_ranks_of_a_replica_take_the_constant_buffers_of_the_first(run):
-    program = Program(TWO_REPLICAS, (Loop(2),), frozenset({"table"}))
+    with_table = Program(TWO_REPLICAS, (Loop(2),), frozenset({"table"}))
     # The reference has no crew, and gets what the first rank has.
     shift = "    job.shard(model)\n    model.table += job.rank * (crew is not None)\n"
-    verdict = apart(run, program, "    job.shard(model)\n", shift)
+    verdict = apart(run, with_table, "    job.shard(model)\n", shift)
     assert verdict.wrong == [] and verdict.counts["updates"] == 2
 
 

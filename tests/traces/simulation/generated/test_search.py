@@ -58,6 +58,41 @@ KNOWN = (
         "a second backward pass is taken for a change of the gradients",
         (),
     ),
+    Fault(
+        "training.rules.variables:_refuse",
+        "watch.found",
+        "False",
+        "a variable that lasts from step to step is not refused",
+        (),
+    ),
+    Fault(
+        "training.rules.passes:Passes._refuse",
+        "self._broken = self._broken or reason",
+        "pass",
+        "a body with a wrong gradient is not refused",
+        (),
+    ),
+    Fault(
+        "training.driver.refusal:end_job",
+        "is_writer and context.state.position",
+        "False",
+        "a refused job has not saved its state",
+        (),
+    ),
+    Fault(
+        "training.state.rollback:StepSnapshot.roll_back",
+        "self.optimizers.roll_back()",
+        "pass",
+        "a repeated step changes the optimizer twice",
+        (),
+    ),
+    Fault(
+        "training.driver.attempt:Attempt.collective",
+        "need is not None and not self.unwinds and self._can_suspend()",
+        "need is not None and self._can_suspend()",
+        "a sum in `with step:` waits for a dead rank",
+        (),
+    ),
 )
 REPORTS = next(each for each in KNOWN if "reads other numbers" in each.wrong)
 
@@ -105,8 +140,11 @@ def statements_run():
 
     folder = Path(import_module("coxless.training").__file__).parent
     tracer = coverage.Coverage(None, config_file=False, concurrency=["greenlet", "thread"], include=f"{folder}/*")
+    search = Search("tcp", seed=0, scripts=SCRIPTS, shrinks=False)
     with tracer.collect():
-        assert first_failure(0) == (None, SCRIPTS)
+        assert search.run() is None, search.failure
+    assert search.total.counts["scripts"] == SCRIPTS
+    assert search.total.counts["calm"] <= SCRIPTS / 10 and search.total.counts["refusals"]
     run = total = 0
     for path in folder.rglob("*.py"):
         functions = (each for each in ast.walk(ast.parse(path.read_text())) if isinstance(each, ast.FunctionDef))
@@ -176,7 +214,7 @@ def test_a_saved_script_has_only_the_faults_that_it_needs_even_if_hypothesis_has
 
 
 def test_each_known_fault_still_fits_the_library():
-    assert len(KNOWN) == len(OF_THE_CATALOGUE) + 3
+    assert len(KNOWN) == len(OF_THE_CATALOGUE) + 8
     for fault in KNOWN:
         source = (LIBRARY / fault.path).read_text()
         assert fault.applied(source) != source
@@ -193,7 +231,7 @@ def test_the_default_search_finds_a_known_fault(fault, tmp_path):
 
 
 @pytest.mark.long
-def test_the_default_search_passes_and_runs_four_fifths_of_the_training():
+def test_the_default_search_passes_has_faults_in_nine_of_ten_scripts_and_runs_four_fifths_of_the_training():
     run, total = apart(statements_run)
     print(f"{run} of {total} statements")
     assert run >= 0.8 * total

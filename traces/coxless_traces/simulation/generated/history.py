@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 
 TOLERANCE = 1e-6
-"""The order of a sum differs from the reference's. The scripts compute in float64, and may send float32."""
+"""The order of a sum differs from the reference's. A script in float64 may send float32."""
 OUTSIDE = -1
 """The position of a `Place` that is in no loop."""
 STATE = "the state"
@@ -19,6 +19,8 @@ SAVABLE = "a state that may be saved"
 
 Roster = tuple[int, ...]
 """The ranks among which a step's batch is divided."""
+Mean = tuple[tuple[float, ...], ...]
+"""For each optimized parameter, the elements of its mean gradient."""
 Flat = dict[str, Any]
 """The numbers of a nested value, by their paths."""
 
@@ -31,6 +33,8 @@ class Place(NamedTuple):
     position: int
     loop: int = 0
     """How many loops came before."""
+    is_mean: bool = False
+    """It is the step's average of the gradients."""
 
     def __str__(self) -> str:
         if self.position != OUTSIDE:
@@ -50,7 +54,8 @@ class Site(NamedTuple):
         return f"{self.what} {self.place}"
 
 
-Rosters = Mapping[Place, Roster]
+Rosters = Mapping[Place, Any]
+"""All that a run was free to choose: the `Roster` of each step, and below float64 the rounding of its `Mean`."""
 Results = dict[Site, Flat]
 
 
@@ -60,7 +65,13 @@ class Attempt:
 
     place: Place
     roster: Roster
+    mean: Mean | None = None
     is_committed: bool = False
+
+    @property
+    def choices(self) -> Rosters:
+        """Its entries of the `Rosters`, as far as it has come."""
+        return {self.place: self.roster} | ({self.place._replace(is_mean=True): self.mean} if self.mean else {})
 
 
 class Observation(NamedTuple):
@@ -87,7 +98,7 @@ class Saved(NamedTuple):
         names = ("model", "buffers", "modes", "optimizer", "scheduler", "registered", "values")
         parts = {name: flat(state.get(name) or {}, name) for name in names}
         if shard := state.get("shard"):
-            del parts["optimizer"]  # its moments are compared when a job resumes from them
+            del parts["optimizer"], parts["registered"]  # their shards are compared when a job resumes from them
             for name, (shape, _) in shard["cuts"].items():
                 parts["model"][f"model.{name}"] = _placed(state["model"][name], shape, shard["index"], shard["size"])
         return cls(state["position"], parts)
@@ -100,6 +111,10 @@ def flat(value: Any, path: str = "") -> Flat:
     """
     if (mesh := getattr(value, "device_mesh", None)) is not None:
         return {path: _placed(value.to_local(), value.shape, mesh.get_local_rank(), mesh.size())}
+    if hasattr(value, "__tensor_flatten__"):
+        value = {"tensors": {name: getattr(value, name) for name in value.__tensor_flatten__()[0]}}
+    elif isinstance(value, Mapping) and "(subclass)" in value:  # such a tensor in a checkpoint
+        value = {"tensors": value["tensors"]}
     if isinstance(value, torch.Tensor):
         return {path: value.flatten().tolist()}
     if isinstance(value, list | tuple):
@@ -149,7 +164,7 @@ class History:
         """What was found without the reference."""
         self.observations: list[Observation] = []
         self.saved: list[Saved] = []
-        self.updates: dict[Place, Roster] = {}
+        self.updates: Rosters = {}
         """The updates that are in the model. Those after a checkpoint are replaced when a job resumes from it."""
         self.generators: dict[tuple[Site, int | None], tuple[Any, ...]] = {}
         """The states of the global generators, by site and by the script's own seed."""
@@ -165,8 +180,12 @@ class History:
     def committed(self, attempt: Attempt) -> None:
         """Note that a rank has applied the update of its attempt."""
         attempt.is_committed = True
-        if self.updates.get(attempt.place) != attempt.roster:
-            self.updates = self._before(attempt.place) | {attempt.place: attempt.roster}
+        if not attempt.choices.items() <= self.updates.items():
+            self.updates = {**self._before(attempt.place), **attempt.choices}
+
+    def saw_saved(self, saved: Saved) -> None:
+        """Record a checkpoint, or a state that the script could save as one."""
+        self.saved.append(saved)
 
     def saw(self, who: str, site: Site, value: Flat, attempt: Attempt | None, *, if_committed: bool) -> None:
         """Record a value that a rank has seen, with the rosters that the reference needs to compute it.
@@ -178,10 +197,10 @@ class History:
             attempt: The running attempt, if the value depends on its roster too.
             if_committed: Compare the value only if `attempt` is committed in the end.
         """
-        rosters = self._before(site.place) | ({attempt.place: attempt.roster} if attempt else {})
+        rosters = {**self._before(site.place), **(attempt.choices if attempt else {})}
         self.observations.append(Observation(who, site, value, rosters, attempt if if_committed else None))
 
-    def _before(self, place: Place) -> dict[Place, Roster]:
+    def _before(self, place: Place) -> Rosters:
         return {each: roster for each, roster in self.updates.items() if each < place}
 
     def drew(self, who: str, site: Site, seed: int | None, states: tuple[Any, ...]) -> None:
@@ -249,8 +268,11 @@ def _unlike_any(saved: Saved, runs: list[Results]) -> Iterator[str]:
         if site.what in (STATE, SAVABLE) and state["position"] == saved.position
     ]
     for name, part in saved.parts.items():
+        allowed = [state for site, state in states if name != "model" or site.place.position != OUTSIDE]
         # Between two loops the script may have swapped other weights in, and those are not the checkpoint's "model".
-        allowed = (state for site, state in states if name != "model" or site.place.position != OUTSIDE)
+        # Only the tensors that it has added there, as by pruning, are.
+        later = (state for site, state in states if name == "model" and site.place.position == OUTSIDE)
+        allowed += [{k: end.get(k, v) for k, v in state.items()} for state in later for end in allowed]
         found = [difference(part, {k: v for k, v in each.items() if k.startswith(f"{name}.")}) for each in allowed]
         if all(found):
             yield f"the checkpoint of position {saved.position}: {found[0] if found else 'no update led there'}"

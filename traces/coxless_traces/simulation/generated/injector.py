@@ -9,7 +9,7 @@ from typing import Any
 from coxless_traces.simulation.director import Director
 from coxless_traces.simulation.faults import Fault
 from coxless_traces.simulation.machine.scheduler import Process
-from coxless_traces.simulation.world import World
+from coxless_traces.simulation.world import Place, World
 
 MOMENTS = ("line", "collective", "store", "transfer", "save")
 
@@ -22,12 +22,21 @@ class _Armed:
     """So many of its moments have yet to pass."""
 
 
+class _Director(Director):
+    has_trained = False
+
+    def _trains(self, place: Place) -> bool:
+        """Before the first update a rank may not hold the state yet, and has nothing to lose."""
+        is_well = place.iteration is not None and place.runs and not (place.leaves or place.touched)
+        return super()._trains(place) or (is_well and not self.has_trained)
+
+
 class Injector:
     """Holds the faults that wait for their moment. The `Director` leaves out one that would void the guarantees."""
 
     def __init__(self, world: World, tell: Callable[[str, Fault], object]) -> None:
         """tell: called with "done" or "left out", and the fault."""
-        self._world, self._director = world, Director(world, (), tell)
+        self._world, self._director = world, _Director(world, (), tell)
         self.done: list[Fault] = []
         self.moments: Counter[str] = Counter()
         """How many faults were done at each kind of moment."""
@@ -35,6 +44,10 @@ class Injector:
         """The processes that have begun a loop body since their last rendezvous."""
         self._armed: list[_Armed] = []
         world.network.on_message, world.disk.on_write = self._on_message, self._on_write
+
+    def updated(self) -> None:
+        """Note that a rank has applied an update, which no fault may make the job lose."""
+        self._director.has_trained = True
 
     def arm(self, fault: Fault, at: str, after: int) -> None:
         """Do the fault at a moment of this kind, once `after` others have passed on its rank."""

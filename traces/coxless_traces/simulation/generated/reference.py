@@ -13,8 +13,19 @@ from greenlet import getcurrent, greenlet
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
-from coxless_traces.simulation.generated.history import History, Place, Results, Roster, Rosters, Site, flat
-from coxless_traces.simulation.generated.watched import Job, Train, generator_states, listed, set_generator_states
+from coxless_traces.simulation.generated.history import History, Mean, Place, Results, Roster, Rosters, Site, flat
+from coxless_traces.simulation.generated.watched import (
+    Job,
+    Train,
+    generator_states,
+    listed,
+    one_module,
+    optimized,
+    set_generator_states,
+)
+
+ROUNDINGS = 2
+"""By so many units in the last place of the step's largest gradient a mean may differ from the reference's."""
 
 
 def run_reference(train: Train, ranks: int, history: History, rosters: Rosters, *, shards: int = 1) -> Results:
@@ -34,6 +45,8 @@ def run_reference(train: Train, ranks: int, history: History, rosters: Rosters, 
 
 class Replica(Job):
     """One rank of the reference."""
+
+    is_reference = True
 
     def __init__(self, rank: int, shards: int, history: History, rosters: Rosters, results: Results) -> None:
         self.shards = shards
@@ -59,6 +72,7 @@ class Replica(Job):
 
     def began(self, place: Place, step: Any) -> None:
         self.roster = step.roster = self._rosters.get(place)
+        step.mean = self._rosters.get(place._replace(is_mean=True))
 
     def computes(self, share: float) -> None:
         if self.is_in_loop() and self.roster is None:
@@ -118,6 +132,9 @@ class Step:
     """As the library's `Step`."""
 
     roster: Roster
+    mean: Mean | None
+    """The mean gradients as the library has rounded them."""
+    failed = False
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._replica, self.position = trainer, trainer.replica, trainer.position
@@ -205,6 +222,7 @@ class Step:
     def average(self, *, again: bool = False) -> None:
         if self.parts and not again:
             return
+        has_gathered = bool(self._gathered)
         self._finish_gathers()
         trainer = self._trainer
         gradients = [each.grad if self.weight else None for each in trainer.parameters]
@@ -212,9 +230,24 @@ class Step:
         self.parts = self.gather(Part(float(weight), gradients, _buffers(trainer.model), self.metric, self._reports))
         total = sum(part.weight for part in self.parts)
         for number, each in enumerate(trainer.parameters):
-            each.grad = _weighted([(part.gradients[number], part.weight / total) for part in self.parts if total])
+            mean = _weighted([(part.gradients[number], part.weight / total) for part in self.parts if total])
+            each.grad = mean if mean is None else torch.empty_like(each, dtype=mean.dtype).copy_(mean)  # its strides
         if not total:
             _put_buffers(trainer.model, self.before)
+        elif self.mean is not None and len(self.mean) == len(trainer.parameters):
+            self._round_like(self.mean, has_gathered=has_gathered)
+
+    def _round_like(self, mean: Mean, *, has_gathered: bool) -> None:
+        """Take each of the library's mean gradients that differs from this one only by the order of its sums."""
+        terms = [each for part in self.parts for each in part.gradients if each is not None]
+        largest = max(each.abs().max().item() for each in terms)
+        for each, elements in zip(self._trainer.parameters, mean, strict=True):
+            if each.grad is not None and len(elements) == each.numel():
+                theirs = torch.tensor(elements, dtype=torch.float64).view(each.shape)
+                # A gather sums in the middle of the backward pass, whose rest rounds again.
+                unit = 4 * torch.finfo(each.dtype).eps if has_gathered else torch.finfo(each.grad.dtype).eps
+                if (theirs - each.grad).abs().max() <= ROUNDINGS * unit * largest:
+                    each.grad = torch.empty_like(each, dtype=each.grad.dtype).copy_(theirs)
 
     def reported(self) -> Reported:
         numbers: dict[str, list[tuple[float, float]]] = {}
@@ -235,17 +268,19 @@ class Values:
 class Trainer:
     """As `DataParallel`. It ignores the options that must not change the result."""
 
-    def __init__(self, replica: Replica, model: nn.Module, optimizer: Any, scheduler: Any, **options: Any) -> None:
-        self.replica, self.model = replica, model
+    def __init__(self, replica: Replica, model: Any, optimizer: Any, scheduler: Any, **options: Any) -> None:
+        self.replica, self.model = replica, one_module(model)
         self._optimizers, self._schedulers = listed(optimizer), listed(scheduler)
         self._scaler: Any = options.get("scaler")
+        if self._scaler is not None:
+            self._scaler.scale(torch.zeros(()))  # or a rank without samples could not unscale
         self._observer = options["observer"]
         self.position, self.reported, self.first = 0, Reported({}), True
         self.step: Step | None = None
 
     @property
     def parameters(self) -> list[Tensor]:
-        return [each for one in self._optimizers for group in one.param_groups for each in group["params"]]
+        return optimized(self._optimizers)
 
     def drop_gradients(self) -> None:
         for each in self.parameters:
@@ -257,6 +292,9 @@ class Trainer:
 
     def register(self, name: str, thing: Any) -> None:
         """Nothing is ever sent or rolled back."""
+
+    def local(self, *names: str) -> None:
+        """No variable is refused."""
 
     def steps(self, total: int) -> Iterator[Step]:
         try:
@@ -282,7 +320,6 @@ class Trainer:
                 self._forget_unscaling()
             return
         if self._scaler is not None:
-            self._scaler.scale(torch.zeros(()))  # a rank without samples has not used it yet
             for optimizer in self._optimizers:
                 if any(each.grad is not None for group in optimizer.param_groups for each in group["params"]):
                     self._scaler.step(optimizer)
@@ -301,7 +338,6 @@ class Trainer:
                 scheduler.step(_mean(metrics))
 
     def _forget_unscaling(self) -> None:
-        self._scaler.scale(torch.zeros(()))
         self._scaler.update(self._scaler.get_scale())
 
     def _on_shared_buffers(self, function: Callable[[], Any]) -> Any:
@@ -344,8 +380,8 @@ def _mean(parts: list[tuple[float, float]]) -> float:
 
 
 def _weighted(parts: list[tuple[Tensor | None, float]]) -> Tensor | None:
-    terms = [each * weight for each, weight in parts if each is not None and weight]
-    return torch.stack(terms).sum(0) if terms else None
+    terms = [(each, weight) for each, weight in parts if each is not None and weight]
+    return torch.stack([each.double() * weight for each, weight in terms]).sum(0).to(terms[0][0]) if terms else None
 
 
 def _buffers(model: nn.Module) -> dict[str, Tensor]:

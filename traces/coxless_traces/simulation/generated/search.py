@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import hypothesis
 from hypothesis import HealthCheck, Phase, Verbosity
+from hypothesis.strategies import SearchStrategy
 
 from coxless_model.testing.isolation import without_local_constants
 from coxless_traces.simulation.generated.program import Program, programs
@@ -56,6 +57,15 @@ class _Stop(BaseException):
 def check_program(program: Program) -> Verdict:
     """Write the program's script, and check it."""
     return check(train_of(source_of(program)), program.cluster)
+
+
+def example_of(strategy: SearchStrategy[Program], seed: int) -> Program:
+    """Return a program that depends only on the seed."""
+    drawn: list[Program] = []
+    test = hypothesis.given(strategy)(lambda program: drawn.append(program))
+    with without_local_constants():
+        hypothesis.seed(seed)(hypothesis.settings(_SETTINGS, max_examples=2)(test))()  # the first is the simplest
+    return drawn[-1]
 
 
 def _with_one_fault_less(program: Program) -> Iterator[Program]:
@@ -132,7 +142,7 @@ class Search:
     def _note(self, program: Program, verdict: Verdict) -> None:
         self._failed[program] = bool(verdict.wrong)
         if self.failure is None:
-            self.total.counts += verdict.counts + Counter(scripts=1)
+            self.total.counts += verdict.counts + Counter(scripts=1, calm=int(not verdict.faults.total()))
             self.total.faults += verdict.faults
             self.total.moments += verdict.moments
             self._deadline = time.monotonic() + self.seconds if verdict.wrong else self._deadline

@@ -18,22 +18,31 @@ from unittest.mock import patch
 import torch
 
 from coxless._internal.trees import digests
-from coxless.errors import CoxlessError, CrewEndedError, IncompleteSumError, StateLostError, UnfinishedJobError
+from coxless.errors import (
+    CoxlessError,
+    CrewEndedError,
+    IncompleteSumError,
+    LoopRuleError,
+    StateLostError,
+    UnfinishedJobError,
+)
 from coxless.runtime.config import REJOIN_TIMEOUT, RESCUE
-from coxless.training import Batches, DataParallel, batch_at, whole_weights
+from coxless.training import DataParallel, whole_weights
 from coxless.training.group import pending_work
 from coxless.training.state import object_snapshots
 from coxless_traces.simulation import rank
 from coxless_traces.simulation.coverage import noting
 from coxless_traces.simulation.faults import GRAY, Fault
-from coxless_traces.simulation.generated.history import OUTSIDE, Attempt, History, Place, Saved, Site, flat
+from coxless_traces.simulation.generated.history import OUTSIDE, History, Place, Saved, Site, flat
 from coxless_traces.simulation.generated.injector import MOMENTS, Injector
 from coxless_traces.simulation.generated.program import ERROR, NEVER, Cluster
+from coxless_traces.simulation.generated.recording import RecordingJob
 from coxless_traces.simulation.generated.reference import run_reference
-from coxless_traces.simulation.generated.watched import Job, Train, generator_states
+from coxless_traces.simulation.generated.warned import warnings_of_mistakes
+from coxless_traces.simulation.generated.watched import Train
 from coxless_traces.simulation.machine.generators import OwnGenerators
 from coxless_traces.simulation.machine.real_thread import on_a_real_thread
-from coxless_traces.simulation.machine.scheduler import Scheduler
+from coxless_traces.simulation.machine.scheduler import Process, Scheduler
 from coxless_traces.simulation.network.links import Network
 from coxless_traces.simulation.run import Outcome, as_a_large_state, installed
 from coxless_traces.simulation.world import Pace, ShardSupervisor, World
@@ -47,12 +56,6 @@ _STANDS_STILL = 300.0
 _DEATHS = ("kill", "die", "lose machine", "terminate", "interrupt", "leave", "kill supervisor")
 _GOES_ON_WITHIN = 16.0
 """The longest pause (s) that deaths may cause in a loop without sums. Each can take the heartbeat timeout."""
-_WARNINGS_OF_MISTAKES = re.compile(
-    "changed gradients|have set other hyperparameters|a failed attempt had changed|too much to be put back|"
-    "weights its pieces by their rows|state is lost|cannot be sent|the script has changed|what the set-up gives|"
-    "some samples come twice|did you mean|has reported"
-)
-"""Words of the library's warnings about mistakes that no generated script makes."""
 _WHY_LEFT_OUT = (
     "it would void the guarantees now (no other rank or checkpoint is sure to have the state), or its rank is not "
     "running, or the job is ending"
@@ -94,8 +97,13 @@ class Run:
         """The lines whose `job.fault` has had its turn."""
         self.firsts: defaultdict[int, list[bool]] = defaultdict(list)
         """By iteration, what `trainer.first` was after its update on each rank."""
-        self.waits = False
-        """The script has made a call that may wait for a dead rank."""
+        self.sums_wait: set[str] = set()
+        """Where the script has made a sum that waits for a dead rank: "in a loop", "between loops"."""
+        self.leading: dict[Process, Place] = {}
+        """In a script with `step.first`: the latest step of each process that had that role and has not finished."""
+        self.warnings: list[str] = []
+        self.culprit: str | None = None
+        """What a refusal has to name. None: the script is sound, and must not be refused."""
         self.last_update = 0.0
         self.has_checkpoints = False
         self.mistake: tuple[str, str] | None = None
@@ -142,7 +150,9 @@ class Run:
             return True
         if isinstance(error, CrewEndedError) and not self.mistake and "lacks its ranks" in str(error):
             return any(each.lasts > PACE.join_timeout for each in self.injector.done)
-        ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError
+        if isinstance(error, LoopRuleError) and not self.mistake and self.culprit is None:
+            return False
+        ends_the_job = CoxlessError if self._errors else IncompleteSumError | UnfinishedJobError | LoopRuleError
         if isinstance(error, StateLostError) and self._finished:  # a late rank cannot tell which loop was the last
             ends_the_job = StateLostError
         if not self.mistake and not isinstance(error, ends_the_job):
@@ -160,6 +170,7 @@ class Run:
         else:
             script()
         self._finished.add(seat.rank)
+        self.leading.pop(self.scheduler.running(), None)
         return True
 
     def _has_ended(self) -> bool:
@@ -190,33 +201,52 @@ class Run:
 
     def judge(self) -> Iterator[str]:
         """Yield what is wrong with a run that has ended."""
-        yield from (
-            line
-            for line in self.verdict.log
-            if "raised an error on" in line and "InjectedError" not in line and not self.mistake
-        )
         if self.mistake:
             yield from self._judge_mistake(*self.mistake)
             return
         history, done, error = self.history, self.injector.done, next(iter(self._errors), None)
         reference = partial(run_reference, self.train, self.cluster.ranks, history, shards=self.cluster.shards)
         yield from history.differences(reference, is_complete=error is None)
-        for line in filter(_WARNINGS_OF_MISTAKES.search, self.verdict.log):
-            yield f"the library has warned of a mistake, although the script is correct: {line.strip()}"
+        if self.culprit is None:
+            yield from (f"the library has warned, although the script is sound: {each}" for each in self.warnings)
         end = 1 + max((each.position for each in history.updates), default=-1)
         if isinstance(error, IncompleteSumError):  # a rank that was away may have trained on alone since
             end = int(re.findall(r"position (\d+)", str(error))[0])
         is_saved = any(each.position == end for each in history.saved)
-        disk_failed = any(each.kind.endswith(" disk") for each in done)
-        is_away = any(each.lasts > REJOINS / 4 or each.kind in GRAY for each in done)
+        may_be_unsaved = is_saved or any(each.kind.endswith(" disk") for each in done)
         if error is None and not self._finished:
             yield "no rank has come to the end of the script"
-        elif error is None and self.has_checkpoints and not is_saved and not disk_failed and self.cluster.launcher:
+        elif error is None and self.has_checkpoints and not may_be_unsaved and self.cluster.launcher:
             yield f"the job has ended without a checkpoint of position {end}"
-        elif error is not None and not (is_away or (done and (self.cluster.hosts or not self.cluster.launcher))):
-            yield f"the job ends although each rank came back in time: {error!r}"
-        elif isinstance(error, IncompleteSumError) and end and not is_saved and not disk_failed:
+        elif error is not None and not self._has_a_cause(error):
+            yield f"the job ends although each rank came back in time, or none had to wait: {error!r}"
+        elif isinstance(error, IncompleteSumError | LoopRuleError) and end and not may_be_unsaved:
             yield f"the job ends with an error, and has not saved its state of position {end}: {error!r}"
+        if isinstance(error, LoopRuleError):
+            yield from self._judge_refusal()
+
+    def _has_a_cause(self, error: Exception) -> bool:
+        """Whether the script or its faults explain the error that has ended the job."""
+        done, cluster = self.injector.done, self.cluster
+        is_away = any(each.lasts > REJOINS / 4 or each.kind in GRAY for each in done)
+        if isinstance(error, IncompleteSumError):
+            return bool(self.sums_wait) and (is_away or bool(done and not cluster.launcher))
+        if isinstance(error, UnfinishedJobError) and self._has_lost_a_first():
+            return True
+        return isinstance(error, LoopRuleError) or is_away or bool(done and (cluster.hosts or not cluster.launcher))
+
+    def _has_lost_a_first(self) -> bool:
+        """Whether the rank with `step.first` has died in a step without an update, as one with a `break` is."""
+        return any(each.code is not None and at not in self.history.updates for each, at in self.leading.items())
+
+    def _judge_refusal(self) -> Iterator[str]:
+        """Without a fault, each rank has to get the refusal."""
+        refusals = [each for each in self._errors if isinstance(each, LoopRuleError)]
+        self.verdict.counts["refusals"] = 1
+        culprit = self.culprit or ""
+        yield from (f"a refusal does not name {culprit!r}: {each}" for each in refusals if culprit not in str(each))
+        if not self.injector.done and len(refusals) < self.cluster.ranks:
+            yield f"only {len(refusals)} of the ranks have got the refusal: the errors are {self._errors}"
 
     def export_whole_weights(self) -> None:
         """Have the weights that a user would export from the newest sharded checkpoint compared too."""
@@ -230,14 +260,13 @@ class Run:
             yield "the ranks have diverged, and have not saved their different states"
 
 
-class SimulatedJob(Job):
-    """The `job` of one process."""
+class SimulatedJob(RecordingJob):
+    """The `job` of one simulated process."""
 
     def __init__(self, run: Run, seat: Seat, crew: Any) -> None:
-        self._run, self._seat, self._crew, self._process = run, seat, crew, run.scheduler.running()
-        self.rank, self.folder, self.nccl = seat.rank, run.world.disk.folder, run.world.gloo.like_nccl
-        self._who, self._attempt = f"rank {seat.rank}", Attempt(Place(0, OUTSIDE), ())
-        self._step: Any = None
+        super().__init__(crew, seat.rank, run.cluster.shards, run.history)
+        self._run, self._seat, self._process = run, seat, run.scheduler.running()
+        self.folder, self.nccl = run.world.disk.folder, run.world.gloo.like_nccl
         self._applied: tuple[Place, float] | None = None
 
     def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> DataParallel:
@@ -255,9 +284,6 @@ class SimulatedJob(Job):
         timeout = timedelta(seconds=world.collective_timeout)
         self._trainer = DataParallel(crew, *arguments, timeout=timeout, observer=observer, **options)
         return self._trainer
-
-    def is_in_loop(self) -> bool:
-        return self._trainer._driver.is_in_call
 
     def fault(self, kind: str, **details: Any) -> None:
         """Inject a fault, the first time that this line is reached. The header in source.py explains the arguments."""
@@ -300,17 +326,24 @@ class SimulatedJob(Job):
     def mistake(self, error: str, *, saying: str) -> None:
         self._run.mistake = error, saying
 
+    def breaks_a_rule(self, *, culprit: str) -> None:
+        self._run.culprit = culprit
+
+    def raised(self, error: BaseException) -> None:
+        is_own = isinstance(error, Exception) and not isinstance(error, InjectedError | CoxlessError)
+        if is_own and not self._run.mistake and not self._run.cluster.sharded:  # a sharded model hides no error
+            self._history.wrong.append(f"the loop body of {self._who} has raised {error!r}")
+
     def computes(self, share: float) -> None:
         if self._seat.hangs:
             self._run.world.computes(self._seat)
         self._run.scheduler.sleep(share * PACE.step * self._run.scheduler.random.uniform(0.5, 1.5))
 
     def began(self, place: Place, step: Any) -> None:
-        run, roster = self._run, tuple(step._work.roster)
-        if run.cluster.sharded:  # the library counts replicas
-            roster = tuple(seat.rank for replica in roster for seat in run.world.hosts[replica])
-        self._step, self._attempt = step, Attempt(place, roster)
-        run.history.began(self._attempt)
+        super().began(place, step)
+        run, roster = self._run, self._attempt.roster
+        if "first" in run.train.__code__.co_names and step._work.first == self.rank // self._shards:
+            run.leading[self._process] = place
         run.injector.in_body.add(self._process)
         run.world.disk.reached(self._crew.iteration.number, step.position)
         if self.rank in roster and (step.index, step.size) != (roster.index(self.rank), len(roster)):
@@ -318,50 +351,26 @@ class SimulatedJob(Job):
 
     def committed(self, *, first: bool) -> None:
         run, now, place = self._run, self._run.scheduler.now, self._attempt.place
-        run.history.committed(self._attempt)
+        super().committed(first=first)
+        run.injector.updated()
         voters = len(self._step.iteration.participants) * run.cluster.shards
         (firsts := run.firsts[self._step.iteration.number]).append(first)
         if sum(firsts) > 1 or (len(firsts) == voters and not any(firsts)):
             run.history.wrong.append(f"trainer.first is true on {sum(firsts)} ranks after position {place.position}")
         since = self._applied[1] if self._applied and self._applied[0].call == place.call else now
         others = [each for each in run.injector.done if each.kind not in _DEATHS and each.at + each.lasts > since - 30]
-        if now - since > _GOES_ON_WITHIN and not (others or run.waits or run.cluster.hosts):
+        if now - since > _GOES_ON_WITHIN and not others and "in a loop" not in run.sums_wait:
             run.history.wrong.append(f"{self._who} waits for {now - since:.0f} s at position {place.position}")
         self._applied, run.last_update = (place, now), now
 
     def waits_for_all(self) -> None:
-        self._run.waits = True
-
-    def saved(self, trainer: Any) -> None:
-        self._run.history.saved.append(Saved.of(trainer.state_dict()))
+        in_loop = self.is_in_loop()
+        if not (in_loop and self._step._work.unwinds):
+            self._run.sums_wait.add("in a loop" if in_loop else "between loops")
 
     def saw(self, site: Site, value: Callable[[], Any], *, in_attempt: bool, if_committed: bool = False) -> None:
-        attempt = self._attempt if in_attempt else None
-        self._run.history.saw(self._who, site, flat(value()), attempt, if_committed=if_committed)
+        super().saw(site, value, in_attempt=in_attempt, if_committed=if_committed)
         self._run.world.disk.in_loop &= site.place.position != OUTSIDE
-
-    def draws(self, site: Site, seed: int | None) -> None:
-        if self._step._work.failure is None:  # else the attempt is rolled back
-            self._run.history.drew(self._who, site, seed, generator_states())
-
-    def batch_at(self, position: int, *, samples: int, batch_size: int) -> torch.Tensor:
-        rows, first = batch_at(position, samples=samples, batch_size=batch_size), position * batch_size
-        places = list(range(first, first + batch_size))
-        self._run.history.loaded(self._who, places, rows.tolist(), samples=samples, is_shuffled=True)
-        return rows
-
-    def batches(self, dataset: Any, *, batch_size: int) -> Callable[[Any], Any]:
-        batches, is_shuffled = Batches(dataset, batch_size=batch_size), hasattr(dataset, "__len__")
-        samples = sum(1 for _ in dataset)
-
-        def load(step: Any) -> Any:
-            batch = batches(step)
-            places = (torch.arange(batch_size) + step.position * batch_size).tensor_split(step.size)[step.index]
-            rows = [] if batch is None else batch[0].tolist()
-            self._run.history.loaded(self._who, places.tolist(), rows, samples=samples, is_shuffled=is_shuffled)
-            return batch
-
-        return load
 
 
 def _why_invalid(cluster: Cluster, kind: str, rank: int, at: str, lasts: float | None) -> str:
@@ -413,6 +422,7 @@ def check(train: Train, cluster: Cluster) -> Verdict:
             patch.object(pending_work, "LONGEST_NAP", 0.05)
         )  # or a long wait for NCCL takes real seconds
         run = Run(train, cluster, folder)
+        run.warnings = stack.enter_context(warnings_of_mistakes())
         if cluster.large:
             stack.enter_context(as_a_large_state(Outcome(cluster.seed)))
             stack.enter_context(patch.object(object_snapshots, "SMALL", 0))
@@ -443,5 +453,6 @@ def main(train: Train, **cluster: Any) -> None:
         print(error, file=sys.stderr)
         sys.exit(2)
     passed = "all values are those of plain torch" + ("" if verdict.moments.total() else ", but no fault has struck")
+    passed += ", until the loop was refused" * verdict.counts["refusals"]
     print(*verdict.log, "", *verdict.wrong[:1] or [passed], sep="\n")
     sys.exit(int(bool(verdict.wrong)))

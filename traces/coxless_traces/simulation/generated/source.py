@@ -2,11 +2,13 @@
 
 import hashlib
 import linecache
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Collection, Iterable, Iterator
 from textwrap import indent
 from typing import Any
 
 from coxless_traces.simulation.generated import vocabulary as words
+from coxless_traces.simulation.generated.broken_rules import BROKEN_RULES
 from coxless_traces.simulation.generated.program import NEVER, Cluster, Injection, Loop, Program, Statement
 from coxless_traces.simulation.generated.vocabulary import Code, Feature
 from coxless_traces.simulation.generated.watched import Train
@@ -25,20 +27,16 @@ at        "line" strikes at once, and is the default. "collective", "store" and 
 after     How many of those moments pass first. Default: 0.
 """
 
-import random
-
-import torch
+{modules}import torch
 from torch import nn
 
 from coxless.training import {imports}
 
-X = (torch.arange(66, dtype=torch.float64) * 1.7).sin().view(11, 2, 3)
+X = (torch.arange(66, dtype=torch.float64) * 1.7).sin().view(11, 2, 3){cast}
 BATCH = {batch_size}
 
 
 class Model(nn.Module):
-    loose = ()
-
     def __init__(self):
         super().__init__()
         self.body, self.head = nn.Linear(3, 3), nn.Linear(6, 1)
@@ -50,8 +48,7 @@ class Model(nn.Module):
 
 def train(crew, job):
     torch.manual_seed(0)
-    random.seed(0)
-    model = Model().double()
+{seed}    model = Model().to(X.dtype)
 {body}
 
 if __name__ == "__main__":
@@ -63,46 +60,54 @@ if __name__ == "__main__":
 
 def source_of(program: Program) -> str:
     """Return the script. Its function `train(crew, job)` is what each rank runs."""
-    features = _features(program)
+    named = _features(program)
+    features = [words.OPTIMIZERS[program.optimizer], words.LOADERS[program.loader][0], *named.values()]
     optimizers = ["optimizer", "second"] if program.optimizer == "two" else ["optimizer"]
-    arguments = ["crew", "model", _several(optimizers)]
-    set_up = ["job.shard(model)" * program.cluster.sharded, *(each.set_up for each in features)]
+    arguments = ["crew", "[model, critic]" if "critic" in named else "model", _several(optimizers)]
+    dtype, of_precision = words.PRECISIONS[program.precision]
+    broken = [BROKEN_RULES[loop.passes] for loop in program.loops if loop.passes in BROKEN_RULES]
+    set_up = [*(f'job.breaks_a_rule(culprit="{each.culprit}")' for each in broken), of_precision]
+    set_up.append("job.shard(model)" * program.cluster.sharded)
+    set_up += [each.set_up for each in sorted(features, key=lambda each: not each.is_early)]
     if scheduler := words.SCHEDULERS[program.scheduler]:
         set_up.append(f"scheduler = {_several([scheduler.format(each) for each in optimizers])}")
         arguments.append("scheduler")
     arguments += [each.option for each in features if each.option]
     body = [*set_up, f"trainer = DataParallel({', '.join(arguments)})", *(each.state for each in features)]
-    start = 0
+    blanks, start = _blanks(program, named), 0
+    body = [_filled(each, blanks) for each in body]
     for number, loop in enumerate(program.loops):
-        body += _with_faults(list(_lines(program, loop, number, start)), loop, start)
-        start += loop.steps
+        body += [BROKEN_RULES[loop.passes].before_the_loop] if loop.passes in BROKEN_RULES else []
+        text = "\n".join(_lines(program, loop, number, start))
+        lines = _with_faults(_filled(text, blanks | {"last": str(start + loop.steps - 1)}).splitlines(), loop, start)
+        body += lines if loop.epochs == 1 else [f"for epoch in range({loop.epochs}):", _block(lines, 1).rstrip()]
+        start += loop.steps * loop.epochs
     defaults = Cluster._field_defaults
     given = {
         name: each for name, each in program.cluster._asdict().items() if name == "ranks" or each != defaults[name]
     }
-    script = _SCRIPT.format(
+    used = "\n".join([*body, *(each.definitions + each.forward for each in features)])
+    modules = [name for name in ("random", "types") if f"{name}." in used]
+    return _SCRIPT.format(
+        modules="".join(f"import {name}\n" for name in modules) + "\n" * bool(modules),
         imports="DataParallel, batch_at" if program.loader == "batch_at" else "Batches, DataParallel",
+        cast="" if dtype == "float64" else f".to(torch.{dtype})",
         batch_size=program.batch_size,
         layers=_block((each.layers for each in features), 2),
         forward=_block((each.forward for each in features), 2),
         definitions="".join(f"\n{each.definitions}" for each in features if each.definitions),
+        seed="    random.seed(0)\n" * ("random" in modules),
         body=_block(body, 1),
         cluster=", ".join(f"{name}={each!r}" for name, each in given.items()),
     )
-    if "loose" not in program.features:
-        script = script.replace("    loose = ()\n\n", "").replace(
-            "[*model.parameters(), *model.loose]", "model.parameters()"
-        )
-    if script.count("random.") == 1:
-        script = script.replace("import random\n\n", "").replace("    random.seed(0)\n", "")
-    return script
 
 
 def train_of(source: str) -> Train:
     """Return the function `train` of a script. Tracebacks and the library's rules can read its source."""
-    name = f"<script {hashlib.sha256(source.encode()).hexdigest()[:8]}>"
+    module = f"script_{hashlib.sha256(source.encode()).hexdigest()[:8]}"
+    name = f"<{module}>"
     linecache.cache[name] = len(source), None, source.splitlines(keepends=True), name
-    script: dict[str, Any] = {"__name__": "script"}
+    script: dict[str, Any] = {"__name__": module}
     exec(compile(source, name, "exec"), script)
     train: Train = script["train"]
     return train
@@ -116,14 +121,50 @@ def _block(texts: Iterable[str], depth: int) -> str:
     return "".join(indent(text + "\n", "    " * depth) for text in texts if text)
 
 
-def _features(program: Program) -> list[Feature]:
+def _passes(loop: Loop) -> Code:
+    broken = BROKEN_RULES.get(loop.passes)
+    return words.PASSES[loop.passes] if broken is None else Code(broken.passes, broken.needs)
+
+
+def _features(program: Program) -> dict[str, Feature]:
+    """Return the program's own features, and those that its statements need."""
     names = set(program.features)
     for loop in program.loops:
         codes = [words.BEFORE[each.name] for each in loop.before] + [words.AFTER[each.name] for each in loop.after]
-        names.update(*(each.needs for each in (*codes, *map(words.BETWEEN.__getitem__, loop.then))))
+        names.update(*(each.needs for each in (_passes(loop), *codes, *map(words.BETWEEN.__getitem__, loop.then))))
     names.update(*(words.FEATURES[name].needs for name in tuple(names)))
-    chosen = [each for name, each in words.FEATURES.items() if name in names]
-    return [words.OPTIMIZERS[program.optimizer], words.LOADERS[program.loader][0], *chosen]
+    return {name: each for name, each in words.FEATURES.items() if name in names}
+
+
+def _blanks(program: Program, features: Collection[str]) -> dict[str, str]:
+    """Return the code for each name that the vocabulary has in braces."""
+    own = '(each for name, each in model.named_parameters() if "late" not in name)'
+    parameters = [own if "late" in features else "model.parameters()"]
+    parameters += ["model.loose"] * ("loose" in features) + ["critic.parameters()"] * ("critic" in features)
+    scheduler = "scheduler[0]" if program.optimizer == "two" else "scheduler"
+    extends = f"{scheduler}.base_lrs.append(0.01)\n{scheduler}.lr_lambdas.append({scheduler}.lr_lambdas[0])"
+    return {
+        "parameters": parameters[0] if len(parameters) == 1 else f"[*{', *'.join(parameters)}]",
+        "model": "both" if "critic" in features else "model",
+        "backward": "scaler.scale(loss).backward()" if "scaler" in features else "loss.backward()",
+        "unscale": "scaler.unscale_(optimizer)" * ("scaler" in features),
+        "report": "step.report(loss=loss, rows=rows.sum())",
+        "schedule the group": extends * (program.scheduler == "function"),
+        "shard twin": "job.shard(twin)" * program.cluster.sharded,
+        "every": str(program.every),
+    }
+
+
+def _filled(text: str, blanks: dict[str, str]) -> str:
+    """Return `text` with the code for each name in braces. One on a line of its own stands for 0 or more lines."""
+    text = re.sub(
+        r"\n( *)\{([a-z ]+)\}$", lambda found: _own_lines(found[1], blanks[found[2]]), text, flags=re.MULTILINE
+    )
+    return re.sub(r"\{([a-z ]+)\}", lambda found: blanks[found[1]], text)
+
+
+def _own_lines(margin: str, code: str) -> str:
+    return "".join(f"\n{margin}{line}" for line in code.splitlines())
 
 
 def _statements(statements: Iterable[Statement], codes: dict[str, Code]) -> Iterator[str]:
@@ -134,8 +175,7 @@ def _statements(statements: Iterable[Statement], codes: dict[str, Code]) -> Iter
 
 def _lines(program: Program, loop: Loop, number: int, start: int) -> Iterator[str]:
     """Yield the lines of a loop that begins at position `start`, and those of the code after it."""
-    end, has_scaler = start + loop.steps, "scaler" in program.features
-    report = "step.report(loss=loss, rows=rows.sum())"
+    end = start + loop.steps
     body = list(_statements(loop.before, words.BEFORE))
     if loop.stop == "position":
         body.append(f"if step.position >= {end}:\n    break")
@@ -145,21 +185,19 @@ def _lines(program: Program, loop: Loop, number: int, start: int) -> Iterator[st
         body.append(f'if trainer.reported.{flag}("{name}"):\n    break')
         body.append(f"step.report({name}=step.position >= {end - 1} and step.index == step.size - 1)")
     body.append(words.LOADERS[program.loader][1])
-    backward = "scaler.scale(loss).backward()" if has_scaler else "loss.backward()"
-    body.append(words.PASSES[loop.passes].format(backward=backward, report=report))
     if program.scheduler == "plateau":
         body.append("step.metric = float(rows.sum())")
+    body.append(_passes(loop).text)
     if loop.averages or loop.stop == "sum":
         body.append("step.average()")
     if loop.stop == "sum":
         body.append(f"if trainer.sum(step.position >= {end} and not step.index):\n    break")
-    unscale = "scaler.scale(torch.zeros(()))\nscaler.unscale_(optimizer)\n" * has_scaler
-    after = {name: Code(each.text.replace("{unscale}", unscale)) for name, each in words.AFTER.items()}
-    body += _statements(loop.after, after)
+    body += _statements(loop.after, words.AFTER)
     if program.mistake:
         mistake = words.MISTAKES[program.mistake]
         body += [f'job.mistake("{mistake.error}", saying="{mistake.saying}")', mistake.text]
-    yield f"for step in trainer.steps({end + 2 * bool(loop.stop)}):"
+    total = end + 2 * bool(loop.stop) if loop.epochs == 1 else f"{end} + {loop.steps} * epoch"
+    yield f"for step in trainer.steps({total}):"
     if loop.with_step:
         yield "    with step:"
     yield from _block(body, 1 + loop.with_step).splitlines()
@@ -179,7 +217,7 @@ def _with_faults(lines: list[str], loop: Loop, start: int) -> list[str]:
     added = [(*places[each.line % len(places)], each) for each in loop.faults]
     lines = list(lines)
     for number, blanks, fault in sorted(added, key=lambda each: (-each[0], len(each[1]))):
-        position = start + fault.step % (loop.steps + bool(loop.stop)) if blanks else None
+        position = start + fault.step % (loop.steps * loop.epochs + bool(loop.stop)) if blanks else None
         lines.insert(number, blanks + _call(fault, position))
     return lines
 

@@ -31,6 +31,16 @@ def listed(several: Any) -> list[Any]:
     return [] if several is None else list(several) if isinstance(several, Sequence) else [several]
 
 
+def one_module(models: Any) -> nn.Module:
+    """Return one model, or a list of them, as one module."""
+    return models if isinstance(models, nn.Module) else nn.ModuleList(models)
+
+
+def optimized(optimizers: Any) -> list[torch.Tensor]:
+    """Return the parameters of one optimizer, or of a list of them."""
+    return [each for one in listed(optimizers) for group in one.param_groups for each in group["params"]]
+
+
 class Job(ABC):
     """What a script gets besides its crew. Each process of a rank has one, and so has each replica of the reference."""
 
@@ -39,6 +49,8 @@ class Job(ABC):
     """For the checkpoints."""
     nccl: Any = None
     """A backend that fails as NCCL does."""
+    is_reference = False
+    """Whether this is plain torch. A script that breaks a rule says there what it means."""
     trainer: WatchedTrainer
     _crew: Any = None
 
@@ -56,6 +68,10 @@ class Job(ABC):
     def compare(self, what: str, value: Any) -> None:
         """Have a value of the loop body compared with the reference, if the step is committed."""
         self.saw(self.trainer.site(what), lambda: value, in_attempt=True, if_committed=True)
+
+    def logs(self, what: str, value: Any) -> None:
+        """Have a value of the loop body compared with the reference, even if the step is repeated."""
+        self.saw(self.trainer.site(what), lambda: value, in_attempt=True)
 
     def fault(self, kind: str, **details: Any) -> None:  # noqa: B027
         """Inject a fault. The reference has none."""
@@ -77,11 +93,20 @@ class Job(ABC):
             saying: Words that its message has to contain.
         """
 
+    def breaks_a_rule(self, *, culprit: str) -> None:  # noqa: B027
+        """Announce that the library may refuse this script, with a LoopRuleError that names the `culprit`."""
+
     def computes(self, share: float) -> None:  # noqa: B027
         """Let this share of a step's time pass."""
 
     def began(self, place: Place, step: Any) -> None:  # noqa: B027
         """Note that a loop body begins."""
+
+    def averaged(self, gradients: list[torch.Tensor | None]) -> None:  # noqa: B027
+        """Note the gradients of the optimized parameters, which the trainer has just averaged."""
+
+    def raised(self, error: BaseException) -> None:  # noqa: B027
+        """Note that this exception leaves `with step:`, which may hide it."""
 
     def committed(self, *, first: bool) -> None:  # noqa: B027
         """Note that the update of the latest loop body is applied, and what `trainer.first` says then."""
@@ -90,7 +115,7 @@ class Job(ABC):
         """Have `trainer.state_dict()` compared as a checkpoint is."""
 
     def waits_for_all(self) -> None:  # noqa: B027
-        """Note that the script makes a call in a loop that may wait for a dead rank."""
+        """Note that the script calls `sum` or `mean`, which need each rank."""
 
     @abstractmethod
     def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> Any:
@@ -131,8 +156,8 @@ class Job(ABC):
 class WatchedTrainer:
     """Has the methods of `DataParallel` that the scripts use."""
 
-    def __init__(self, job: Job, crew: Any, model: nn.Module, optimizer: Any, scheduler: Any = None, **options: Any):
-        self._job, self._model, self._seed = job, model, torch.initial_seed()
+    def __init__(self, job: Job, crew: Any, model: Any, optimizer: Any, scheduler: Any = None, **options: Any):
+        self._job, self._model, self._seed = job, one_module(model), torch.initial_seed()
         self._optimizer, self._scheduler, self._observer = optimizer, scheduler, options.pop("observer", None)
         self._registered = {"scaler": options["scaler"]} if "scaler" in options else {}
         self._kept: Any = None
@@ -157,7 +182,8 @@ class WatchedTrainer:
             "position": trainer.position,
             "model": {name: each for name, each in tensors.items() if name in persistent},
             "buffers": {name: each for name, each in tensors.items() if name not in persistent},
-            "loose": getattr(model, "loose", ()),
+            "loose": [getattr(each, "loose", ()) for each in (model, *model.children())],
+            "trained": {name: each.requires_grad for name, each in model.named_parameters()},
             "modes": {name: each.training for name, each in model.named_modules()},
             "optimizer": _state_of(self._optimizer),
             "scheduler": _state_of(self._scheduler),
@@ -170,7 +196,9 @@ class WatchedTrainer:
         if self._observer is not None:
             self._observer(event, iteration, details)
         following = self._place._replace(position=self._place.position + 1)
-        if event == "applied":
+        if event == "averaged":
+            self._job.averaged([each.grad for each in optimized(self._optimizer)])
+        elif event == "applied":
             self._job.committed(first=self._trainer.first)
             self._job.saw(Site(following, 0, STATE), self._state, in_attempt=False)
         elif event == "loop ended":  # only the reference tells that
@@ -210,7 +238,9 @@ class WatchedTrainer:
 
     def averaged(self) -> None:
         """Note that `step.average()` has returned."""
-        self._ordinal, self._is_averaged = self._ordinal + 1, True
+        if not self._is_averaged:  # a rank that joins a suspended step gets the mean without an event
+            self._job.averaged([each.grad for each in optimized(self._optimizer)])
+            self._ordinal, self._is_averaged = self._ordinal + 1, True
         self._job.draws(self.site("the code after the average"), self._seed)
         self._job.computes(0.1)
 
@@ -219,8 +249,6 @@ class WatchedTrainer:
         if not in_loop:
             self.next_call()
         self._ordinal += 1
-        if in_loop and not seeds:  # a sum
-            self._job.waits_for_all()
         result = call()
         if result is not None:
             # After an average that has failed, a rank evaluates with its own buffers.
@@ -243,9 +271,11 @@ class WatchedTrainer:
         self._call("once()", lambda: self._trainer.once(watched), seeds=True)
 
     def sum(self, value: float) -> Any:
+        self._job.waits_for_all()
         return self._call("sum()", lambda: self._trainer.sum(value))
 
     def mean(self, value: float, weight: float = 1.0) -> Any:
+        self._job.waits_for_all()
         return self._call("mean()", lambda: self._trainer.mean(value, weight))
 
     def all_reduce(self, tensor: torch.Tensor) -> Any:
@@ -270,8 +300,10 @@ class WatchedStep:
     def __enter__(self) -> None:
         self._step.__enter__()
 
-    def __exit__(self, *error: object) -> Any:
-        return self._step.__exit__(*error)
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> Any:
+        if error is not None:
+            self._trainer._job.raised(error)
+        return self._step.__exit__(kind, error, traceback)
 
     def average(self, *, again: bool = False) -> None:
         self._step.average(again=again)

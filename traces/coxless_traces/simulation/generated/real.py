@@ -1,0 +1,138 @@
+"""Runs generated scripts with a sharded model under real launchers, as a check of the simulated ones.
+
+    python -m coxless_traces.simulation.generated.real --seed 1 --scripts 5
+
+The scripts and the reference are those of the simulation. The ranks append their calls of `History` to one file.
+"""
+
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import click
+
+from coxless import hosts
+from coxless.stores.server import start_server
+from coxless.training import DataParallel
+from coxless_traces.simulation.generated.history import Attempt, History, Place
+from coxless_traces.simulation.generated.program import ERROR, programs
+from coxless_traces.simulation.generated.recording import RecordingJob
+from coxless_traces.simulation.generated.reference import run_reference
+from coxless_traces.simulation.generated.search import example_of
+from coxless_traces.simulation.generated.source import source_of, train_of
+
+REPLICAS, SHARDS = 2, 2
+PATIENCE = 150.0
+"""The seconds after which a job counts as hung."""
+
+
+def script_of(seed: int) -> str:
+    """Return the source of a seed's script."""
+    return source_of(example_of(programs("tcp", sharded=True, real=True), seed))
+
+
+class _Recorder:
+    """Stands in for a `History`, and appends each call to a file."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+
+    def __getattr__(self, method: str) -> Callable[..., object]:
+        return lambda *given, **named: os.write(self._file, pickle.dumps((os.getpid(), method, given, named)))
+
+
+def _replayed(file: Path) -> History:
+    """Return the history of the calls that all ranks have appended to this file."""
+    history, attempts = History(), dict[int, Attempt]()
+    with file.open("rb") as calls:
+        while calls.peek():
+            process, method, given, named = pickle.load(calls)
+            if method == "began":
+                attempts[process] = given[0]
+            given = [attempts.get(process, each) if isinstance(each, Attempt) else each for each in given]
+            getattr(history, method)(*given, **named)
+    return history
+
+
+class RealJob(RecordingJob):
+    """The `job` of a real process."""
+
+    def __init__(self, crew: hosts.CrewOfHosts, folder: Path) -> None:
+        super().__init__(crew, crew.rank, SHARDS, cast(History, _Recorder(folder / "history")))
+        self._folder, self.folder = folder, folder / "checkpoints"
+
+    def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> DataParallel:
+        self._trainer = DataParallel(crew, *arguments, **options)
+        return self._trainer
+
+    def fault(self, kind: str, **details: Any) -> None:
+        mark = self._folder / f"struck-{sys._getframe(1).f_lineno}"
+        is_here = details.get("position", self._trainer.position) == self._trainer.position
+        if is_here and details["rank"] == self.rank and not mark.exists():
+            mark.touch()
+            if kind == ERROR:
+                raise ArithmeticError("an injected error")
+            os.kill(os.getpid(), signal.SIGKILL if kind == "kill" else signal.SIGTERM)
+
+    def began(self, place: Place, step: Any) -> None:
+        super().began(place, step)
+        if step.size < REPLICAS * SHARDS:  # so that the other replica may come back within the loop
+            time.sleep(1.5)
+
+
+def run(source: str, folder: Path) -> list[str]:
+    """Run a script in sharded replicas, with its files in `folder`. Returns what is wrong with the job's end."""
+    (folder / "script.py").write_text(source)
+    with ExitStack() as stack:
+        store, log = stack.enter_context(start_server()).address, stack.enter_context((folder / "log").open("a"))
+        flags = f"--sharded --store {store} --run-id job --nnodes {REPLICAS} --nproc-per-node {SHARDS} --backoff 0"
+        launchers = []
+        for replica in range(REPLICAS):
+            line = f"-m coxless run {flags} --node-rank {replica} -m {__spec__.name} --rank-in".split()
+            launchers.append(subprocess.Popen([sys.executable, *line, folder], stdout=log, stderr=log))
+            stack.callback(launchers[-1].wait)
+            stack.callback(launchers[-1].kill)
+        try:
+            codes = [each.wait(PATIENCE) for each in launchers]
+        except subprocess.TimeoutExpired:
+            return [f"the job has not ended within {PATIENCE:g} s"]
+    return [f"the launchers have ended with {codes}"] if any(codes) else []
+
+
+def differences(source: str, folder: Path) -> Iterator[str]:
+    """Yield each value that a rank of `run` has seen, and that plain torch does not get from `source`."""
+    history = _replayed(folder / "history")
+    yield from history.wrong
+    reference = partial(run_reference, train_of(source), REPLICAS * SHARDS, history, shards=SHARDS)
+    yield from history.differences(reference, is_complete=True)
+
+
+@click.command()
+@click.option("--seed", default=0, help="That of the first script.")
+@click.option("--scripts", default=5, help="How many to try.")
+@click.option("--rank-in", type=click.Path(path_type=Path), hidden=True)
+def main(seed: int, scripts: int, rank_in: Path | None) -> None:
+    """Run generated scripts with a sharded model through faults, and compare them with plain torch."""
+    if rank_in is not None:
+        with hosts.join_from_env() as crew:
+            RealJob(crew, rank_in).run(train_of((rank_in / "script.py").read_text()), crew)
+        return
+    for number in range(seed, seed + scripts):
+        source = script_of(number)
+        with tempfile.TemporaryDirectory(prefix="coxless-sharded-") as name:
+            if wrong := run(source, Path(name)) or list(differences(source, Path(name))):
+                raise click.ClickException(f"seed {number}: {wrong[0]}\n\n{source}\n{Path(name, 'log').read_text()}")
+        click.echo(f"seed {number}: all values are those of plain torch")
+
+
+if __name__ == "__main__":
+    main()
