@@ -280,7 +280,7 @@ def test_a_teacher_that_follows_the_model_does_so_once_for_each_position(store: 
     assert all(map(torch.equal, written, [*again[:2], *again[3:]], strict=True))
 
 
-def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(
+def test_a_rank_does_not_train_on_with_what_was_too_large_to_be_put_back(
     store: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     trainer = DataParallel(Crew(Harbour(store, 1), 0), *build(0))
@@ -288,18 +288,21 @@ def test_what_is_too_large_to_be_put_back_is_told_when_it_has_changed(
     trainer.register("average", large)
     fails = [0, 1]
     trainer.local("fails")
-    for step in trainer.steps(3):
-        learn(trainer, step, 0)
-        if step.position == 1:
-            with torch.no_grad():
-                large.bias += 1
-        if step.position in fails:
-            fails.remove(step.position)
-            break_connection(trainer)
-    assert (
-        len([told for told in caplog.messages if "changed what is registered as 'average', which is too much" in told])
-        == 1
-    )
+
+    def train() -> None:
+        for step in trainer.steps(3):
+            learn(trainer, step, 0)
+            if step.position == 1:
+                with torch.no_grad():
+                    large.bias += 1
+            if step.position in fails:
+                fails.remove(step.position)
+                break_connection(trainer)
+
+    with pytest.raises(StateLostError, match="could not be rolled back"):
+        train()
+    assert trainer.position == 1
+    assert sum("changed what is registered as 'average'" in told for told in caplog.messages) == 1
 
 
 def test_a_rank_that_cannot_load_the_state_is_refused_and_takes_nobody_along(store: Any) -> None:
