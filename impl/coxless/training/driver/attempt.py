@@ -304,7 +304,8 @@ class Attempt:
         self.pending_buffers = PendingBuffers(self._host.state.contents, buffers, own)
 
     def _show_buffers(self) -> None:
-        if self.first == self.rank and self._buffers_from not in (None, self.rank):
+        # A state dict lasts only in the first rank's files, in a kept value, or in a registered object.
+        if self._buffers_from not in (None, self.rank) and (self.first == self.rank or self._settings.are_held):
             self.pending_buffers.show()
 
     def _fail(self, error: CollectiveError) -> None:

@@ -46,5 +46,7 @@ def _refusal(position: int, one: Mapping[str, int], other: Mapping[str, int], ra
         f"position {position}: {name} differs between {' and '.join(ranks)}, and a checkpoint or a restarted rank "
         "would get only one of them. Compute it alike on all ranks: from step.position, kept values, "
         "trainer.reported or trainer.all_reduce(). For data of each rank, such as a rollout, keep that of the global "
-        "batch, and take this rank's part with step.shard() in each step"
+        "batch, and take this rank's part with step.shard() in each step. After a forward pass each rank has its own "
+        "BatchNorm statistics: so update an EMA at the start of the body or in an observer at 'applied', copy "
+        "model.state_dict() after step.average(), and pass a teacher that is in training mode as one of the models"
     )

@@ -4,12 +4,12 @@ A checkpoint and a rank that joins get those of one rank, so what differs would 
 """
 
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
 import xxhash
-from torch import Tensor
+from torch import Tensor, nn
 
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.private import version_of
@@ -40,6 +40,11 @@ class Settings:
         self._known: dict[int, tuple[weakref.ref[Tensor], int, int | Tensor]] = {}
         self.have_changed_late = False
         """Whether a loop body has changed them after `step.average()`."""
+
+    @property
+    def are_held(self) -> bool:
+        """Whether the script has kept a value or registered an object."""
+        return bool(self._state.registered.keys() - {SCALER} or self._state.values.state_dict())
 
     @property
     def may_change_late(self) -> bool:
@@ -109,7 +114,8 @@ class Settings:
     def _registered(self) -> Iterator[tuple[str, Any]]:
         """Yield the states of the registered objects, but not of a stream or a local optimizer: any rank's will do."""
         for name, thing in sorted(self._state.registered.items()):
-            if name == SCALER or hasattr(thing, "__next__") or hasattr(thing, "__iter__"):
+            is_stream = isinstance(thing, Iterable) or hasattr(thing, "__next__")
+            if name == SCALER or (is_stream and not isinstance(thing, nn.Module)):
                 continue
             try:
                 state = state_of(thing)

@@ -15,9 +15,14 @@ _REFUSAL = (
     "the loop at {where} carries variables from step to step that are no part of the training state. A repeated step "
     "would change them twice, and a restarted rank would begin them anew:{lines}\n"
     "Give a value to trainer.keep(), and use it through the object that this returns. Give an object with a "
-    "state_dict to trainer.register(). Make a random generator in each step, with coxless.training.generator(), and "
-    "choose batches by step.position. If the training does not depend on a variable, as with a timer or a running sum "
-    "for the log, declare it before the loop: trainer.local({names})"
+    "state_dict to trainer.register(). Make a random generator in each step, with coxless.training.generator(). "
+    "Replace the iterator of a data loader by coxless.training.Batches. Only if no result depends on what a variable "
+    "brings from earlier steps, as with a timer, a running sum for the log, a cache or a scratch dictionary, declare "
+    "it before the loop: trainer.local({names})"
+)
+_SCALER = (
+    "the loop at {} uses a GradScaler that DataParallel does not know, so nothing would unscale the gradients. Pass it "
+    "as scaler=, and leave out its step() and update(). If it serves another optimizer, give it to trainer.register()"
 )
 
 
@@ -71,6 +76,9 @@ class VariableGuard:
 
 
 def _refuse(watch: Watch, abort: Callable[[], None]) -> None:
+    if watch.has_own_scaler:
+        abort()
+        raise LoopRuleError(_SCALER.format(watch.where))
     if watch.found:
         lines, names = watch.findings()
         abort()

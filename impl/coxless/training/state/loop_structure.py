@@ -56,7 +56,7 @@ class LoopStructure:
                 for each in self._modules:
                     each.restore(before)
                 state.invalidate_structure()
-                raise self._refusal(f"has changed the parameters (now is here, and before there: {changed})")
+                raise self._refusal(f"has changed the parameters ({changed}, 'here' is now, 'there' is before)")
             self._fixed = fixed
         for own, then in self._functions:
             if own != then and (own[: len(then)] != then or any(each not in then for each in own)):

@@ -2,6 +2,7 @@
 
 Without a fault, `step.first` is true on the lowest rank, whose buffers are broadcast. After a fault it can be true on
 another rank. That rank has to save the same with `model.state_dict()`, so hooks there put in the lowest rank's buffers.
+The same goes for any rank that may keep such a state dict, as the best one so far.
 """
 
 from collections.abc import Mapping

@@ -422,3 +422,18 @@ def test_a_port_of_a_reference_script_has_to_name_only_its_timers_and_meters(tex
     assert position == 0
     assert named(message)
     assert {name.partition(".")[0] for name in named(message)} <= {*timers, "self"}
+
+
+@pytest.mark.parametrize(("body", "names"), [("step.weight = 8; learn(step)", set()), ("n += 1; learn(step)", {"n"})])
+def test_a_body_on_the_line_of_its_loop_is_judged_like_any_other(body, names):
+    assert named(run(f"n = 0\nfor step in trainer.steps(2): {body}")[1]) == names
+
+
+@pytest.mark.parametrize("enabled", [False, True])
+def test_an_enabled_scaler_that_the_trainer_does_not_know_is_refused(enabled):
+    position, message = run(f"""
+        scaler = torch.amp.GradScaler("cpu", enabled={enabled})
+        for step in trainer.steps(2):
+            scaler.scale(loss_of(model, rows_at(step.position))).backward()
+        """)
+    assert (position, "as scaler=" in message) == ((0, True) if enabled else (2, False))

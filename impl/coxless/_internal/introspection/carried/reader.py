@@ -68,7 +68,7 @@ class Reader:
 
     def loop(self, loop: Statement, line: int, counters: Iterable[str]) -> None:
         """Follow one pass, whose item is fetched in `line`. The loop's head counts the `counters` up."""
-        for node in within(loop):
+        for node in within(loop) if line != loop.lineno else ():
             if isinstance(node, ast.Assign) and spans(node, line):  # as in `step = next(steps)` at the body's end
                 self._assign(node.targets[0], None)
         self._places.line = f"{self._scope.file}:{loop.lineno}"

@@ -8,6 +8,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
+from torch.amp import GradScaler
 
 from coxless._internal.introspection.carried.accesses import CONTENT, Access, Frames, Key
 from coxless._internal.introspection.carried.objects import MISSING, OURS, Held, attribute_of, is_script
@@ -112,6 +113,8 @@ class Watch:
         """The file and the last line of the loop."""
         self.found: dict[str, str] = {}
         """The line that changes each offending variable, by its name."""
+        self.has_own_scaler = False
+        """Whether the body uses an enabled GradScaler that is no part of the training state."""
         frames = loop_frames()
         self._start = [(id(each), each.f_lineno) for each in frames]
         self.where = line_of(frames[0]) if frames else ""
@@ -138,6 +141,7 @@ class Watch:
             if self._item and frame is loops[0][0]:
                 self._partners = [(id(frame), name) for name in sorted(_partners_in(loop) - variables.own)]
         reads = dict(accesses.reads)
+        self.has_own_scaler = any(isinstance(each, GradScaler) and each.is_enabled() for each in places.alive)
         for each in state.callbacks:
             reader.invoke(places.known("the callback", each), [], {})
         # A callback sees each update once, and may count or log as it likes. Only an average of weights is state.
