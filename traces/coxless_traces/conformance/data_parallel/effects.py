@@ -1,6 +1,5 @@
 """Models the steps of a training job that one process takes without the other ranks, including those of its script."""
 
-import math
 from collections.abc import Iterator
 
 from coxless.training.driver.journal import Entry, Journal
@@ -8,7 +7,7 @@ from coxless.training.machine import state as events
 from coxless.training.machine.refusal import Place
 from coxless.training.machine.restore import Ending, applicable_ending, beyond, calls_ahead
 from coxless.training.machine.state import Event, Failure, Kind, Need, Phase, State, Waiting
-from coxless_traces.conformance.data_parallel.world import Copy, Machine, Process, Saved, Script, World
+from coxless_traces.conformance.data_parallel.world import BEYOND_ALL, Copy, Machine, Process, Saved, Script, World
 
 Outcome = tuple[str, World]
 
@@ -194,7 +193,7 @@ class Effects:
         assert world.script is not None
         if world.of(rank).overtaken or not self.machine.has_result(world.of(rank).machine):
             return world
-        return world._replace(reached=math.inf if world.script.start_over_until else 1)
+        return world._replace(reached=BEYOND_ALL if world.script.start_over_until else 1)
 
     def _exited(self, world: World, rank: int) -> World:
         process = world.of(rank)
@@ -305,7 +304,7 @@ class Effects:
         journal = (*process.journal[: now.call], Entry(now.kind or 0, now.total, now.position, now.stopped, None))
         final = process.copy if now.holds else None
         if world.script and world.script.start_over_until and now.kind is Kind.LOOP and not now.stopped:
-            world = world._replace(reached=math.inf)
+            world = world._replace(reached=BEYOND_ALL)
         world = world.but(rank, journal=journal, final=final, snapshot=None, roster=frozenset())
         return self.feed(world.but(rank, at="gap", line=process.line + 1), rank, events.Done())
 

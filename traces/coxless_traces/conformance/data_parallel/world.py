@@ -1,6 +1,5 @@
 """The state of a modelled training job. The neural network is two counters, so any lost or doubled change shows."""
 
-import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -8,6 +7,9 @@ from coxless.training.driver.journal import Entry
 from coxless.training.machine import overwrite, refusal, rendezvous, steps
 from coxless.training.machine.restore import Ending
 from coxless.training.machine.state import Decided, Event, Freshness, Kind, State, Status, Waiting
+
+BEYOND_ALL = 1 << 30
+"""A position that no script reaches. A trace cannot hold infinity."""
 
 
 class Machine(NamedTuple):
@@ -47,7 +49,7 @@ class Script(NamedTuple):
 
     This matters only for the gradients. Other collectives are confirmed before the vote, so they simply fail.
     """
-    start_over_until: float = 0
+    start_over_until: int = 0
     refuses: bool = False
     """Whether the first participant raises LoopRuleError at the end of the first loop body."""
 
@@ -76,7 +78,7 @@ SCRIPTS = (
     Script("a final test and save", (_LOOP, (Kind.EVALUATE, 0), (Kind.ONCE, 0))),
     Script("a final sum without a launcher", (_LOOP, (Kind.SUM, 0)), Waiting.IN_COLLECTIVES),
     Script("a rank that is asked for fewer updates", (_MORE,), breaks="rank 0 by its total"),
-    Script("a loop that may start over", (_LOOP,), folder=False, start_over_until=math.inf),
+    Script("a loop that may start over", (_LOOP,), folder=False, start_over_until=BEYOND_ALL),
     Script("a plain loop on NCCL", (_LOOP,), folder=False, nccl=True),
     Script("a rule that one rank breaks", (_LOOP,), body="evaluate", refuses=True),
 )
@@ -195,8 +197,8 @@ class World(NamedTuple):
     """The ranks of the current iteration; some may be dead."""
     joins: int = 0
     """A stand-in for the iteration number that grows only when ranks join: only the order of joins matters."""
-    reached: float = 0
-    """The job's published progress: 0, 1 after any update or result, or infinite once it must not start over."""
+    reached: int = 0
+    """The job's published progress: 0, 1 after any update or result, or `BEYOND_ALL` once it must not start over."""
     ending: Ending | None = None
     checkpoint: Saved | None = None
     rescued: Saved | None = None
@@ -208,7 +210,7 @@ class World(NamedTuple):
     def may_start_over(self) -> bool:
         """Whether the job has made so little progress that it may restart from scratch if no rank holds the state."""
         assert self.script is not None
-        return self.reached <= self.script.start_over_until and math.isfinite(self.reached)
+        return self.reached <= self.script.start_over_until and self.reached < BEYOND_ALL
 
     def living(self) -> dict[int, Process]:
         """Return the running processes, by rank."""
