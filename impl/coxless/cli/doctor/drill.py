@@ -137,6 +137,7 @@ class _Rank:
             )
             kept = trainer.keep(together=0)
             position, since, pause = -1, time.monotonic(), 0.0
+            trainer.local("position", "since", "pause")
             for step in trainer.steps(1_000_000):
                 if step.position > position:
                     now = time.monotonic()
