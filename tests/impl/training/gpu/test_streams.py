@@ -84,7 +84,9 @@ def train():
     side = on_a_side_stream(model[3].weight)
     with coxless.join_from_env(min_ranks=2) as crew:
         options = {"backend": FakeNccl, "bucket_bytes": 128, "observer": lambda name, *_: events.append(name)}
-        for step in DataParallel(crew, model, torch.optim.SGD(model.parameters(), lr=1), **options).steps(STEPS):
+        trainer = DataParallel(crew, model, torch.optim.SGD(model.parameters(), lr=1), **options)
+        trainer.local("side", "events")
+        for step in trainer.steps(STEPS):
             before = events.count("bucket")
             model(X[step.shard(rows_at(step.position))].to(gpu())).square().mean().backward()
             side.synchronize()  # as autograd does at the end of a pass

@@ -160,6 +160,7 @@ def test_a_store_that_is_lost_while_a_process_group_is_made_costs_no_update(
 
         with crew_of(server.address, number, 3) as crew:
             rank = Rank(crew, options={"backend": make, "timeout": timedelta(seconds=20)})
+            rank.trainer.local("made")
             for step in rank.trainer.steps(TOTAL):
                 rank.learn(step)
                 if step.position == 3 and number == 2 and made == 1:

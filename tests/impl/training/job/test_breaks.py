@@ -92,6 +92,7 @@ def test_a_rank_that_first_comes_to_a_step_after_another_has_left_it_and_died_do
     def script(crew):
         trainer, errors = trainer_of(crew), [InterruptedError]
         trainers.append(trainer)
+        trainer.local("errors")
         for step in trainer.steps(TOTAL):
             if (crew.member.rank, step.position) == (0, AT):
                 break

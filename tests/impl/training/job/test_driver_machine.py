@@ -129,6 +129,7 @@ class Job(RuleBasedStateMachine):
         optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
         trainer = DataParallel(crew, model, optimizer, observer=lambda name, *_: strike(name, trainer.position))
         kept = trainer.keep(total=0)
+        trainer.local("self")  # the test steers the ranks through it
         for phase in count():
             while self.loop(trainer, kept, phase, strike) is InterruptedError:
                 pass

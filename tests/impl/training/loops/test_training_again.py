@@ -5,6 +5,7 @@ Every update is made once.
 
 import threading
 from datetime import timedelta
+from itertools import count
 from typing import Any
 
 import pytest
@@ -97,11 +98,11 @@ class Interrupted(torch.optim.SGD):  # type: ignore[misc]  # torch's types are n
 
     def __init__(self, *arguments: Any, at: int, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self.left = at
+        calls = count(1)
+        self.is_struck = lambda: next(calls) == at  # a counter in an attribute would be loaded with the state
 
     def step(self, closure: Any = None) -> None:
-        self.left -= 1
-        if self.left == 0:
+        if self.is_struck():
             with torch.no_grad():
                 self.param_groups[0]["params"][0].add_(1)
             raise KeyboardInterrupt
