@@ -3,14 +3,16 @@
 All of them are CoxlessErrors. Wrong arguments are ValueErrors and TypeErrors, as everywhere in Python.
 """
 
-from coxless._internal import refusal as _refusal
-
 
 class CoxlessError(RuntimeError):
     """Base of the errors that this library raises.
 
     Torch's timeouts and lost connections are RuntimeErrors too. To tell them apart, catch CoxlessError first.
     """
+
+
+class RefusalError(CoxlessError):
+    """Base of the errors that a restart would only repeat. `coxless run` does not restart a rank after one."""
 
 
 # A crew and its store.
@@ -123,7 +125,7 @@ class NoProgressError(CoxlessError):
     """The weights are NaN, or the training makes no update, as when no gradient is finite. The message says which."""
 
 
-class LoopRuleError(CoxlessError, _refusal.RefusalError):
+class LoopRuleError(RefusalError):
     """The training loop breaks a rule that right weights depend on. The message names the line or value, and the fix.
 
     It ends the whole job before a wrong update is committed, even if only one rank breaks the rule. The state is saved,

@@ -10,7 +10,6 @@ identity.py     compares lists of objects by identity
 page_lock.py    page-locks host memory for a GPU
 patching.py     replaces an attribute for a while
 reasons.py      the types of reasons why a step cannot complete
-refusal.py      marks the errors after which a rank is not restarted
 stacks.py       lets the launcher ask a rank for its stacks
 threads.py      passes the death of a thread on to its waiters
 words.py        formats lists and durations for messages

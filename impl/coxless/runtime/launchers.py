@@ -13,12 +13,12 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
-from coxless._internal.refusal import RefusalError
 from coxless._internal.stacks import print_stacks_on_request
 from coxless.errors import (
     CollectiveError,
     IncompleteSumError,
     IterationTimeoutError,
+    RefusalError,
     StoreUnreachableError,
     SupersededError,
 )

@@ -21,8 +21,7 @@ from typing import NamedTuple
 
 from coxless._internal.codec import typed
 from coxless._internal.processes import ProcessId
-from coxless._internal.refusal import RefusalError
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, RefusalError
 from coxless.protocol.text import printable
 from coxless.storage import files
 from coxless.storage.files import Place

@@ -5,8 +5,7 @@ import sys
 
 import pytest
 
-from coxless._internal.refusal import RefusalError
-from coxless.errors import IterationTimeoutError, SupersededError
+from coxless.errors import IterationTimeoutError, RefusalError, SupersededError
 from coxless.runtime import launchers
 from coxless.runtime.launchers import END_FILE, MEMBER_FILE, Ending, cause_of, read_ending, tell_ending
 
