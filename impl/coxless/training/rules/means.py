@@ -18,10 +18,10 @@ from coxless.training.reports import Number
 _TOLERANCE = 1e-5
 _MOST_SAMPLES = 4096
 WAY_OUT = (
-    "So the update depends on how the batch is cut, and changes when a rank dies. After you take the batch, which sets "
-    "step.weight too, set that to the number of this rank's targets that count, such as `(labels != -100).sum()`, or "
-    "to the sum of their class weights. With micro_batches(), pass weight=, a function that returns this number for "
-    'one micro-batch. If you divide by a number of the global batch yourself, take reduction="sum"'
+    "So the update depends on how the batch is cut, and changes when a rank dies. Set step.weight to the number of "
+    "this rank's targets that count, such as `(labels != -100).sum()`, or to the sum of their class weights. Do that "
+    "after step.shard() or Batches, which set it too. With micro_batches(), pass weight=, a function that returns this "
+    'number for one micro-batch. If you divide by a number of the global batch yourself, take reduction="sum"'
 )
 
 
