@@ -65,10 +65,10 @@ class Preamble:
             self._contents, self._modules = {}, {}
 
     def _difference(self, preloaded: Preloaded) -> str:
-        name = preloaded.wanted.name
+        name, missed = preloaded.wanted.name, changes(preloaded.variables, os.environ)
         for variable in sorted({*changes(self._variables, os.environ), *preloaded.wanted.variables}):
             matters = preloaded.earlier or variable in preloaded.read
-            if matters and os.environ.get(variable) != preloaded.variables.get(variable):
+            if matters and variable in missed:
                 return SETS_ANEW.format(variable, name)
         if preloaded.earlier and (what := self._patch(preloaded)):
             return f"the script {what} before it imports {name}. Do that after the import, if that works"

@@ -21,6 +21,9 @@ class Stream:
         while self.queue:
             self.queue.pop(0)()
 
+    def query(self):
+        return not self.queue
+
     def wait_stream(self, other):
         self.queue.append(other.synchronize)
 

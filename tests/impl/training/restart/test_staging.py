@@ -49,6 +49,7 @@ class Job:
             options = {"checkpoint": self.folder, "every": EVERY, "keep": STEPS, "observer": self._observe}
             trainer = DataParallel(crew, self.model, self.optimizer, **options)
             self.kept = trainer.keep(table=torch.zeros(WIDTH, WIDTH, device=gpu()))
+            trainer.local("self", "body")  # they note what happens, and inject it
             for step in trainer.steps(STEPS):
                 self.kept.table.add_(1)
                 self.model(torch.randn(4, WIDTH).to(gpu())).square().mean().backward()
@@ -156,6 +157,7 @@ def load_during_a_copy(folder):
         options = {"checkpoint": folder, "every": EVERY, "keep": STEPS, "observer": job._observe}
         trainer = DataParallel(crew, job.model, job.optimizer, **options)
         job.kept = trainer.keep(table=torch.zeros(1))
+        trainer.local("job")
         for step in trainer.steps(5):
             job.model(torch.randn(4, WIDTH).to(gpu())).square().mean().backward()
             if step.position == 3 and not hasattr(job, "is_loaded"):
