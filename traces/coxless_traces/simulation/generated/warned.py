@@ -13,6 +13,7 @@ OF_FAULTS = {
     "driver.recovery": ("_late", "catch_up"),
     "driver.retry_budget": ("took",),
     "health.waits": ("_log",),
+    "state.progress": ("note",),
     "trainer": ("_warn_of_the_cost",),
 }
 """By module below `training`, the functions that warn of a fault or of what one costs."""
