@@ -79,7 +79,8 @@ def test_while_the_storage_of_one_shard_fails_the_others_keep_the_last_whole_che
     faults = [{"place": "save", "rank": 1, "at": 6, "until": 99, "kind": "full disk", "lasts": True}]
     assert job.run(1, 2, "--advance-timeout 5", faults=faults, keep=1, steps=16) == [1]
     assert announced(job) == [2, 4]
-    assert job.saved(0) == [4, 6, 16] and job.saved(1)[-1] == 4
+    whole, oldest, *unsettled, last = job.saved(0)  # a write that has ended in the last step may be whole, and stays
+    assert (whole, oldest, last) == (4, 6, 16) and len(unsettled) <= 1 and job.saved(1)[-1] == 4
     rescued = whole_weights(job.launchers[0].rescued)
     torch.testing.assert_close(rescued, task.alone(job.options)[0].state_dict(), rtol=0, atol=1e-10)
     assert job.run(1, keep=1, steps=16) == [0] and first_update(job) == 4
