@@ -5,14 +5,14 @@ import random
 
 import pytest
 
-from tests.gpu.jobs import shares_job
+from tests.gpu.jobs import STATES, shares_job
 
 pytestmark = shares_job("resume-checks", 15)
 
 
 @pytest.fixture(scope="module")
 def seen(machine):
-    return machine.at(machine.folder / "resume-checks").run_plain("resume_checks.py", 2)
+    return machine.at(machine.folder / "resume-checks").run_plain("resume_checks.py", 2, COXLESS_STATE=STATES[0])
 
 
 def test_all_ranks_take_the_order_of_the_first(seen):

@@ -27,7 +27,7 @@ class Stack:
     def __init__(self, name, gpus, script, variables):
         self.name, self._gpus, self._script, self._variables = name, gpus, script, variables
         flags = (*FLAGS, "--savepoint-every", 4, "--collective-timeout", 20, "--grace", 120)
-        flags += ("--standby-import", "lightning", "--standby-import", "transformers.trainer")
+        flags += ("--standby-import", "torchmetrics", "--standby-import", "transformers.trainer")
         with ThreadPoolExecutor(1 if gpus.libraries else 2) as pool:  # the stand-in computes on the CPU
             plain = pool.submit(self._beside("plain").reference, script, 2, **variables)
             stopped = pool.submit(gpus.for_long_jobs().run, script, 2, *flags, FAULTS=FAULTS, **variables)

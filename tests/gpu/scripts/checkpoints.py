@@ -76,6 +76,7 @@ if is_first_life and not on_stand_in():
     page_lock.PageLock.acquire = lock_during_a_capture
 model = nn.Sequential(nn.Embedding(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH)).cuda()
 model[1].weight.data = model[1].weight.data.t()  # not contiguous
+model[0].weight.detach().clone().neg_()  # loading this kernel in step 6 would wait for the copies
 optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
 with coxless.join_from_env() as crew:
     trainer = DataParallel(crew, model, optimizer, checkpoint="saved", every=EVERY, keep=STEPS, observer=observe)

@@ -17,6 +17,7 @@ from coxless.errors import CollectiveError
 from coxless.training.group import nccl
 from coxless.training.group.epoch_group import open_group, prefix_of_meeting
 from coxless.training.group.pending_work import Background
+from coxless.training.group.sealed_store import NamedPrefix
 
 RANK, PORT = int(os.environ["RANK"]), int(os.environ["MASTER_PORT"])
 
@@ -106,7 +107,7 @@ def sums():
 
 def lose_a_peer_while_connecting():
     if RANK == 1:
-        nccl._await_all(dist.PrefixStore(prefix_of_meeting("lost"), store), 1, 2)
+        nccl._await_all(NamedPrefix(prefix_of_meeting("lost"), store), 1, 2)
         time.sleep(0.5)
         store.set("gone", "")
     else:

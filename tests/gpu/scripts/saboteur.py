@@ -61,6 +61,18 @@ def thread_names():
     return names
 
 
+def descriptor_kinds():
+    """For the log, to tell which descriptors are left behind."""
+    sockets, kinds = {each.fd: each for each in psutil.Process().net_connections("all")}, Counter()
+    for each in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):
+            found = sockets.get(int(each.name))
+            is_store = found and found.raddr and str(found.raddr[1]) == os.environ.get("MASTER_PORT")
+            kind = str(each.readlink()).partition(":[")[0]
+            kinds[f"{'store' if is_store else found.family.name} {found.status}" if found else kind] += 1
+    return kinds
+
+
 class Saboteur:
     def __init__(self):
         self.rank, self.world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
@@ -88,7 +100,7 @@ class Saboteur:
                 self._await_victim()
             return
         if "USAGE" in os.environ and whole % CALM == CALM - 1:
-            note("usage", held=usage(), threads=thread_names())
+            note("usage", held=usage(), threads=thread_names(), descriptors=descriptor_kinds())
         self._number = whole // CALM - 1
         if whole and whole % CALM == 0 and not noted("struck", number=self._number):
             self._kind, victim = self.faults[self._number]

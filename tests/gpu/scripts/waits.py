@@ -16,8 +16,9 @@ from workload import device, set_up
 
 import coxless
 from coxless.training import DataParallel
+from coxless.training.state.backup import FIRST_STEPS
 
-STEPS, WARM_UP = 12, 4
+STEPS, WARM_UP = 12, FIRST_STEPS + 1  # an entry has the waits of the step before it
 BLOCKING = {"synchronize", "_cuda_synchronize", "_accelerator_synchronizeDevice"}
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -14,8 +14,12 @@ def current_stream(device: torch.device) -> Any:
     return None if get is None else get(device)
 
 
+@cache
 def side_stream(device: torch.device) -> Callable[[], AbstractContextManager[object]]:
-    """Returns a function that gives a context in which one new stream of this device is the current one."""
+    """Returns a function that gives a context in which a second stream of this device is the current one.
+
+    It is always the same stream, since torch's allocator keeps memory for each.
+    """
     module = torch.get_device_module(device)
     return nullcontext if device.type == "cpu" else partial(module.stream, module.Stream(device))
 
