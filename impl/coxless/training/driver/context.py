@@ -119,7 +119,7 @@ class Context(ABC):
         self.budget = RetryBudget(policy.max_attempts, transport.timeout)
         self.patience = transport.timeout.total_seconds()
         """The longest time, in seconds, that one rank may work while the others wait."""
-        self.progress, self.memory = Progress(replica), Memory(replica.crew.run_id)
+        self.progress, self.memory = Progress(replica), Memory(crew.run_id, crew.store)
         self.generators: Generators | None = None
         self.iteration: IterationLike | None = None  # the last one that the state machine was told of
         self.joined_in = 0  # the number of this process's first iteration

@@ -6,9 +6,12 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
+from torch.distributed import FileStore, Store
+
 from coxless.protocol.variables import path_variable
 from coxless.runtime.config import RESCUE
 from coxless.runtime.run_identity import is_made_up
+from coxless.stores.torch_stores import base_of
 
 _trainers: Counter[str] = Counter()
 
@@ -16,8 +19,10 @@ _trainers: Counter[str] = Counter()
 class Memory:
     """A file in the launcher's folder, which says that the job has come too far to begin again."""
 
-    def __init__(self, run: str) -> None:
+    def __init__(self, run: str, store: Store) -> None:
         run = "" if is_made_up(run) else run  # in a new store the ranks make up another name
+        if isinstance(base := base_of(store), FileStore):  # it does not move, and a script may have one for each crew
+            run += f" {base.path}"
         _trainers[run] += 1  # a restarted script makes its trainers in the same order
         folder, name = path_variable(RESCUE, os.environ), f".reached-{zlib.crc32(run.encode()):08x}-{_trainers[run]}"
         self._file = Path(folder, name) if folder else None
