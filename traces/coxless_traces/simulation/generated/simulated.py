@@ -389,6 +389,16 @@ class SimulatedJob(RecordingJob):
         if not (in_loop and self._step._work.unwinds):
             self._run.sums_wait.add("in a loop" if in_loop else "between loops")
 
+    @contextlib.contextmanager
+    def calling(self, what: str) -> Iterator[None]:
+        """Inside `with step:` a failed collective exits the block, so the crew cannot advance during the call."""
+        unwinds, before = self.is_in_loop() and self._step._work.unwinds, self._crew.iteration
+        try:
+            yield
+        finally:
+            if unwinds and self._crew.iteration.number != before.number:
+                self._history.wrong.append(f"{self._who} has waited in {what}, inside of `with step:`")
+
     def saw(self, site: Site, value: Callable[[], Any], *, in_attempt: bool, if_committed: bool = False) -> None:
         super().saw(site, value, in_attempt=in_attempt, if_committed=if_committed)
         self._run.world.disk.in_loop &= site.place.position != OUTSIDE

@@ -3,6 +3,7 @@
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from types import FunctionType
 from typing import Any
 
@@ -116,6 +117,10 @@ class Job(ABC):
 
     def waits_for_all(self) -> None:  # noqa: B027
         """Note that the script calls `sum` or `mean`, which need each rank."""
+
+    def calling(self, what: str) -> AbstractContextManager[None]:
+        """Return a context for a call of the trainer that may be a collective."""
+        return nullcontext()
 
     @abstractmethod
     def make_trainer(self, crew: Any, *arguments: Any, **options: Any) -> Any:
@@ -249,7 +254,8 @@ class WatchedTrainer:
         if not in_loop:
             self.next_call()
         self._ordinal += 1
-        result = call()
+        with self._job.calling(what):
+            result = call()
         if result is not None:
             # After an average that has failed, a rank evaluates with its own buffers.
             self._job.saw(self.site(what), lambda: result, in_attempt=in_loop, if_committed=seeds and self._is_averaged)
