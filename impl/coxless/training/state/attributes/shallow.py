@@ -5,6 +5,7 @@ from itertools import chain, repeat
 from operator import is_
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.private import BUFFERS, MODULE_INTERNALS, TOOL_PREFIXES
@@ -69,7 +70,8 @@ def _is_same(one: Any, other: Any) -> bool:
         return one is other
     if type(one) is tuple:
         return len(one) == len(other) and all(map(_is_same, one, other, strict=True))
-    return not isinstance(one, Tensor) and (type(one) in ATOMS or callable(one)) and (one == other) is True
+    is_value = type(one) in ATOMS or type(one) is torch.device or callable(one)
+    return not isinstance(one, Tensor) and is_value and (one == other) is True
 
 
 class Unchanged:

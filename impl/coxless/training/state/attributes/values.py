@@ -1,6 +1,6 @@
 """Which values of plain attributes can be saved and sent, and their form in a state dict."""
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Mapping
 from enum import IntEnum
 from itertools import chain, islice
@@ -16,6 +16,7 @@ from coxless.training.state.containers import MOST_ITEMS, MUTABLE, refill
 MISSING: Any = object()
 """The value of an attribute that does not exist."""
 _CONTAINERS = {each.__name__: each for each in (list, tuple, set, frozenset, dict, OrderedDict, Counter, torch.Size)}
+_FACTORIES = {each.__name__: each for each in (int, float, str, list, set, dict)}
 _DEEPEST = 8
 
 
@@ -81,6 +82,8 @@ def encoded(value: Any, earlier: Mapping[int, Any], depth: int = _DEEPEST) -> An
     items = [encoded(each, earlier, depth - 1) for each in _items(earlier.get(id(value), value))]
     if isinstance(value, deque):
         return ["deque", items, value.maxlen]
+    if isinstance(value, defaultdict) and value.default_factory in _FACTORIES.values():
+        return ["defaultdict", items, value.default_factory.__name__]  # type: ignore[union-attr]
     name = next(each.__name__ for each in type(value).__mro__ if _CONTAINERS.get(each.__name__) is each)
     return [name, sorted(items, key=repr) if isinstance(value, set | frozenset) else items]
 
@@ -105,6 +108,8 @@ def decoded(saved: Any, device: torch.device, into: Any = None) -> Any:
             return into
         case ["deque", items, longest]:
             value = deque((decoded(each, device) for each in items), longest)
+        case ["defaultdict", items, factory]:
+            value = defaultdict(_FACTORIES[factory], decoded(["dict", items], device))
         case [name, items]:
             kind, items = _CONTAINERS[name], [decoded(each, device) for each in items]
             value = kind(dict(zip(items[::2], items[1::2], strict=True)) if issubclass(kind, dict) else items)
