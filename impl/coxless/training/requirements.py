@@ -20,11 +20,12 @@ from coxless.runtime.crew import Crew
 from coxless.training.rules.gradients import has_nonzero_gradient
 from coxless.training.rules.passes import DROPPED, Passes, Strictness
 
+_GUIDE = "The manual shows the changes, under 'Port a DDP script' in docs/training.md"
 _WRAPPERS = {
     "FullyShardedDataParallel": "its flat parameters cannot be sent to another replica. Shard the model with "
     "fully_shard instead, or protect it by savepoints, with coxless.track",
     "DistributedDataParallel": "it averages the gradients itself, over a process group that does not survive. Give the "
-    "model without it",
+    f"model without it. {_GUIDE}",
     "SyncBatchNorm": "it needs a process group of torch.distributed. Without one, it is a BatchNorm that goes by the "
     "samples of its own rank, and says nothing. Take nn.BatchNorm2d, or another normalisation",
 }
@@ -95,7 +96,13 @@ def refuse_shards(*arguments: object) -> None:
 
 
 def refuse_distributed(optimizer: object) -> None:
-    """Raise TypeError for an optimizer of torch.distributed.optim that talks to other ranks, or a wrapper of one."""
+    """Raise TypeError for an optimizer that talks to other ranks, a wrapper of one, or an object of Accelerate."""
+    parts = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    if prepared := [type(each).__name__ for each in parts if type(each).__module__.startswith("accelerate.")]:
+        raise TypeError(
+            f"Accelerate's {prepared[0]} cannot be used with DataParallel: its process group does not survive. Leave "
+            f"out the Accelerator and its prepare(). {_GUIDE}. Or protect the script by savepoints, with coxless.track"
+        )
     for each in (optimizer, *getattr(optimizer, "__dict__", {}).values()):
         for kind in type(each).__mro__:
             reason = _DISTRIBUTED_OPTIMIZERS.get(kind.__name__)

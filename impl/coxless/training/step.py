@@ -41,6 +41,9 @@ class StepWork(Protocol):
     def all_gather(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the tensors of all ranks, concatenated along dimension 0."""
 
+    def all_gather_object(self, value: object) -> list[Any]:
+        """Returns the values of all ranks, in the order of their indices."""
+
     def suppresses(self, error: BaseException) -> bool:
         """Returns whether to suppress an exception from `with step:`, and retry the step.
 
@@ -205,7 +208,27 @@ class Step:
         assert self._work is not None
         return self._work.all_gather(tensor)
 
-    def weigh(self, own: int, whole: int) -> None:
+    def all_gather_object(self, value: object) -> list[Any]:
+        """Returns the values of all ranks, in the order of `step.index`. Their tensors arrive on the CPU, detached.
+
+            with step:
+                tokens = sum(step.all_gather_object(int(mask.sum())))
+
+        All ranks call it at the same places, inside `with step:`, before the first backward pass or after
+        `step.average()`. If a rank dies, the block is exited and the step is retried. The loss may now be scaled by
+        numbers of all ranks, so this step's `weight` is not checked against it.
+
+        Args:
+            value: Numbers, strings, None and tensors, or containers of them. Nothing is pickled.
+
+        Raises:
+            RuntimeError: It is called outside of `with step:`, or between a backward pass and `step.average()`.
+            TypeError: The value has something else, or the model is sharded.
+        """
+        assert self._work is not None
+        return self._work.all_gather_object(value)
+
+    def weigh(self, own: float, whole: float) -> None:
         """Sets this rank's weight in the gradient average to `own`, its number of samples.
 
         `whole` is the number of samples in the global batch. It predicts the sum of all ranks' weights, which must be

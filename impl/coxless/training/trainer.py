@@ -473,7 +473,7 @@ class DataParallel:
         """
         self._variables.variables.declare(names)
 
-    def register(self, name: str, thing: Stateful) -> None:
+    def register(self, name: str, thing: Stateful, *, compare: bool = True) -> None:
         """Adds an object to the training state, so that it is sent to joining ranks and included in `state_dict`.
 
         Call this on every rank, before the training loop. The object must change in the same way on all ranks. That is
@@ -484,6 +484,8 @@ class DataParallel:
         Args:
             name: The object's key in the state.
             thing: An object with `state_dict` and `load_state_dict`.
+            compare: With False, the ranks' states may differ, as a log with timings does. A rank that joins gets that
+                of any one, so no gradient or hyperparameter may depend on the differences.
 
         Raises:
             ValueError: The name is taken.
@@ -496,6 +498,8 @@ class DataParallel:
             if not callable(getattr(thing, method, None)):
                 raise TypeError(f"a {type(thing).__name__} has no {method}: it cannot be registered")
         self._state.register(name, thing)
+        if not compare:
+            self._state.uncompared.add(name)
         self._state.invalidate_structure()
         try:
             self._state.check()

@@ -41,6 +41,11 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor | None]) -> No
     torch._foreach_copy_(targets, sources)
 
 
+def scale_each(tensors: Sequence[Tensor], factor: float) -> None:
+    """Multiply many tensors in place, in one call."""
+    torch._foreach_mul_(tensors, factor)
+
+
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
     """The indices and the values of a sparse tensor, also of one that is not coalesced."""
     return tensor._indices(), tensor._values()

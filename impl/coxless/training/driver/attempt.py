@@ -24,12 +24,13 @@ from torch import Tensor
 
 from coxless._internal.introspection.exits import asking_lines, can_exit
 from coxless._internal.reasons import Elsewhere, InLoopBody, death_of
+from coxless._internal.trees.packing import pack
 from coxless.errors import CollectiveError, CoxlessError, IncompleteSumError, LoopRuleError
 from coxless.protocol.notes import RAISED
 from coxless.protocol.text import encode_text
 from coxless.training.data.micro_batches import MicroBatches, Pieces
 from coxless.training.driver.comparisons import compare_across, compare_within
-from coxless.training.driver.gather import Gathers
+from coxless.training.driver.gather import Gathers, gather_objects
 from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.driver.replica import Replica, place_of
 from coxless.training.driver.retry_budget import first_line
@@ -150,6 +151,8 @@ class Attempt:
         self._settled: object = None
         """The hyperparameters at `step.average()`; None without that call, or on a rank that is alone."""
         self._gathers: Gathers | None = None
+        self._is_global = False
+        """Whether the loss may depend on other ranks' samples, since something was gathered before the average."""
         self._log: list[tuple[str, Any]] = []
         """The name and the result of each collective so far. The result of a failed one is None."""
         self._means: Callable[[], list[Tensor | None]] = list
@@ -326,7 +329,7 @@ class Attempt:
             self.step.weight = 0.0
         elif self._gathers is not None and self._gathers.weights - {self.step.weight}:
             raise LoopRuleError("step.weight was set after the backward pass of step.all_gather(): set it before")
-        self._ratios = self._passes.check(counts=self.failure is None, is_global=self._gathers is not None)
+        self._ratios = self._passes.check(counts=self.failure is None, is_global=self._is_global)
         self._said = self._saying()
         self._means = [None if mean is None else mean.clone() for mean in self._means()].copy  # buckets are used again
         need = self._host.average_needs if early and self._lacks_only_ranks else None
@@ -475,26 +478,34 @@ class Attempt:
 
     def all_gather(self, tensor: Tensor) -> Tensor:
         """Concatenate the tensors of all ranks along dimension 0, differentiably. See `Step.all_gather`."""
-        if self._replica.is_sharded:  # a failure would leave the replica's ranks in mid forward pass
-            raise TypeError(
-                "step.all_gather() cannot be used with a sharded model: compute the loss of each rank's rows"
-            )
-        if self._passes.share is not None:
-            raise RuntimeError(
-                "step.all_gather() is called within a micro-batch, and the ranks can have different numbers of those: "
-                "gather the rank's whole part"
-            )
+        self._begin_gather("step.all_gather()", may_follow_backward=self._gathers is not None)
         if self._gathers is None:
-            if self._said is None and self._has_gradients():
-                raise RuntimeError(
-                    "step.all_gather() comes while the gradients are on their way: call it before the first backward "
-                    "pass"
-                )
             if self._begun is not None:  # or hooks could order buckets and gathers differently on two ranks
                 self._begun.stop_overlap()
             rank = self.rank if self.rank in self.roster else None
             self._gathers = Gathers(self.step, self._host.participants, rank, self._or_unwind)
         return self._gathers.gather(tensor)
+
+    def all_gather_object(self, value: object) -> list[Any]:
+        """Return the values of all ranks that share the batch. See `Step.all_gather_object`."""
+        self._begin_gather(name := "step.all_gather_object()", may_follow_backward=False)
+        perform = partial(gather_objects, self._host.participants, *pack(value), self.roster)
+        gathered: list[Any] = self._or_unwind(name, perform)
+        return gathered
+
+    def _begin_gather(self, name: str, *, may_follow_backward: bool) -> None:
+        if self._replica.is_sharded:  # a failure would leave the replica's ranks in mid forward pass
+            raise TypeError(f"{name} cannot be used with a sharded model: compute the loss of each rank's rows")
+        if self._passes.share is not None:
+            raise RuntimeError(
+                f"{name} is called within a micro-batch, and the ranks can have different numbers of those: gather "
+                "the rank's whole part"
+            )
+        if not may_follow_backward and self._said is None and self._has_gradients():
+            raise RuntimeError(
+                f"{name} comes while the gradients are on their way: call it before the first backward pass"
+            )
+        self._is_global = True
 
     def _or_unwind(self, name: str, perform: Callable[[], Any]) -> Any:
         """Run the collective `perform` under `name`, and return its result. If it fails, exit the `with step:` block.

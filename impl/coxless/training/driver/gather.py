@@ -1,12 +1,14 @@
-"""A differentiable all-gather, for a loss that needs the samples of all ranks. See `Step.all_gather`.
+"""The all-gathers of a loop body: `Step.all_gather`, which is differentiable, and `Step.all_gather_object`.
 
 The update minimizes sum(w·L) / sum(w), with each rank's loss L and weight w. So the backward pass all-reduces w·dL for
 the gathered tensor. Each rank takes its own rows of that, divided by its w, which the gradient average multiplies in.
 """
 
+import math
+import struct
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -14,11 +16,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coxless._internal.trees.bits import memory_of, tensor_from
+from coxless._internal.trees.packing import tensors_of, unpack
 from coxless.errors import StateMismatchError
 from coxless.training.driver.participants import Participants, sum_of
 from coxless.training.group.agreement import exchange_rows
 from coxless.training.group.gradients import checked_weight
 from coxless.training.step import Step
+
+_HEAD = struct.Struct("<64I")
+"""The first bytes of an object travel with its length, as these numbers. So a small one needs no second round."""
 
 
 @dataclass
@@ -95,6 +102,33 @@ def _gather_rows(participants: Participants, tensor: Tensor, *, counts: bool) ->
         whole.narrow(0, sum(lengths[: group.index]), len(tensor)).copy_(tensor.detach())
     group.all_reduce(whole)
     return starts, whole.to(tensor.dtype)
+
+
+def gather_objects(participants: Participants, shape: str, tensors: list[Tensor], roster: Container[int]) -> list[Any]:
+    """All-gather a tree that `pack` has split, and return the trees of the ranks in `roster`."""
+    own, group = b"".join([shape.encode(), b"\0", *map(memory_of, tensors)]), participants.group
+    head = _HEAD.unpack(own[: _HEAD.size].ljust(_HEAD.size, b"\0"))
+    table, _ = exchange_rows(group, [len(own), *head], device=participants.device)
+    parts = [_HEAD.pack(*map(int, head))[: int(length)] for length, *head in table]
+    rests = [int(length) - len(part) for (length, *_), part in zip(table, parts, strict=True)]
+    if any(rests):
+        whole = torch.zeros(sum(rests), dtype=torch.uint8, device=participants.device)
+        if rests[group.index]:
+            whole.split(rests)[group.index].copy_(tensor_from(own[_HEAD.size :]))
+        group.all_reduce(whole)
+        parts = [part + bytes(memory_of(rest)) for part, rest in zip(parts, whole.cpu().split(rests), strict=True)]
+    return [_tree_from(part) for row, part in zip(participants.rows, parts, strict=True) if row.rank in roster]
+
+
+def _tree_from(data: bytes) -> Any:
+    start = data.index(0) + 1
+    shape, tensors = data[: start - 1].decode(), []
+    for dtype, sizes in tensors_of(shape):
+        end = start + math.prod(sizes) * dtype.itemsize
+        flat = tensor_from(data[start:end]).view(dtype) if end > start else torch.empty(0, dtype=dtype)
+        tensors.append(flat.view(sizes))
+        start = end
+    return unpack(shape, tensors)
 
 
 class _Gathered(torch.autograd.Function):  # type: ignore[misc]  # torch's types are not followed

@@ -89,12 +89,13 @@ def _load(context: Context, came: object, source: int) -> Exception | None:
     if not isinstance(came, dict):
         return CorruptStateError("what came is not the state of a training")
     try:
-        sent = {part: Received(value) for part, value in came.items() if part not in (ON_DEVICE, SET_UP)}
+        parts = _comparable(came, context.state.uncompared)
+        sent = {part: Received(value) for part, value in parts.items() if part not in (ON_DEVICE, SET_UP)}
         _enter_call(context)
         context.load(came)
         if not context.participants.is_built_like(source):
             return StateTransferError("frozen parameters, parameter groups or buffers are not as on that rank")
-        own = context.state.state_dict()
+        own = _comparable(context.state.state_dict(), context.state.uncompared)
         other = [part for part in sent if not sent[part].equals(own.get(part))]
     except Exception as error:  # noqa: BLE001  (raised by `confirm_load`, once the other ranks know)
         return error
@@ -102,11 +103,19 @@ def _load(context: Context, came: object, source: int) -> Exception | None:
     return StateTransferError(told) if other else None
 
 
+def _comparable(state: dict[str, object], uncompared: set[str]) -> dict[str, object]:
+    """Return a state dict without the registered objects that may differ between the ranks."""
+    registered = state.get("registered")
+    if not (uncompared and isinstance(registered, dict)):
+        return state
+    return state | {"registered": {name: each for name, each in registered.items() if name not in uncompared}}
+
+
 def _tell_of_losses(context: Context) -> None:
     """Warn if steps were lost, if some ranks end their loop early, or if a joining rank takes over the logging.
 
     The last matters because that rank's script has just started, so variables such as a best score have lost their
-    values. That warning is left out if the script uses `DataParallel.keep`.
+    values. That warning is left out if the script uses `DataParallel.keep` or `register`.
     """
     now, source = context.machine, context.plan.source
     if source.freshness != Freshness.CURRENT and (reached := context.progress.furthest()):
@@ -118,7 +127,7 @@ def _tell_of_losses(context: Context) -> None:
     if now.kind is Kind.LOOP and context.plan.uneven:
         ended = [row.rank for row in context.participants.rows if source.position >= row.total]
         context.warn_once("ranks %s made all updates that were asked for, and leave", ended)
-    anew = not now.holds and not context.state.values.state_dict()
+    anew = not now.holds and not context.settings.are_held
     if source.position and now.first and anew:
         context.warn_once(
             "this rank is the first participant from position %d on, and the variables of its script have begun "

@@ -115,7 +115,7 @@ class Settings:
         """Yield the states of the registered objects, but not of a stream or a local optimizer: any rank's will do."""
         for name, thing in sorted(self._state.registered.items()):
             is_stream = isinstance(thing, Iterable) or hasattr(thing, "__next__")
-            if name == SCALER or (is_stream and not isinstance(thing, nn.Module)):
+            if name == SCALER or name in self._state.uncompared or (is_stream and not isinstance(thing, nn.Module)):
                 continue
             try:
                 state = state_of(thing)

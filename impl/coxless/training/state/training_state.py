@@ -81,6 +81,8 @@ class TrainingState:
         self.scaler = scaler
         self._settings = settings
         self.registered: dict[str, Stateful] = {} if scaler is None else {SCALER: scaler}
+        self.uncompared: set[str] = set()
+        """The names of the registered objects whose states the ranks do not compare."""
         self.position = 0
         """The global step. Each update advances it, by default by 1."""
         self.stamp = ""

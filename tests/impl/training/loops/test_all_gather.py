@@ -1,11 +1,13 @@
 """A contrastive loss on gathered features gives the update of one process that has the whole batch."""
 
+import time
 from contextlib import nullcontext
 
 import pytest
 import torch
 from torch import nn
 
+from coxless._internal.trees.packing import digest_of
 from coxless.training import DataParallel, StateMismatchError
 from tests.impl.training.loops.returning import assert_close, dies, job, loop
 from tests.impl.training.ranks import (
@@ -84,6 +86,67 @@ def test_no_bucket_is_sent_between_the_backward_passes_of_the_gathers(store):
     assert job(store, 2, script, returns=False) == [[], []]
 
 
+@pytest.mark.parametrize(("place", "returns"), [("before", True), ("after", False)])
+def test_a_loss_that_is_divided_by_a_gathered_count_gives_the_update_of_the_whole_batch(store, place, returns):
+    def script(crew):
+        model, optimizer = build_with_sgd(0)
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT, bucket_bytes=32)
+        for step in trainer.steps(TOTAL):
+            with step:
+                rows = step.shard(rows_at(step.position))
+                dies(crew, 1, when=(place, step.position) == ("before", 3))
+                step.weigh(1, step.size)
+                (loss_of(model, rows) * len(rows) * step.size / sum(step.all_gather_object(len(rows)))).backward()
+                step.average()
+                dies(crew, 1, when=(place, step.position) == ("after", 3))
+                assert torch.equal(torch.cat(step.all_gather_object(rows)), rows_at(step.position))
+        return model.state_dict()
+
+    whole = plainly_trained(*build_with_sgd(0), map(rows_at, range(TOTAL)), loss_of)
+    assert_close(job(store, 3, script, returns=returns), whole.state_dict())
+
+
+def test_objects_of_any_size_arrive_whole_in_the_order_of_the_ranks(store):
+    def value_of(index, size):
+        tensors = [torch.arange(size * index).bfloat16(), torch.tensor(True), X.t(), torch.empty(0, 2)]
+        return [None, {"é\0": (index, 0.1)}, tensors[: size % 5], "x" * size * index]
+
+    def script(crew):
+        trainer, sizes = DataParallel(crew, *build(0), timeout=TIMEOUT), (0, 1, 105, 204, 5004)
+        for step in trainer.steps(len(sizes)):
+            with step:
+                step.weight, size = 0, sizes[step.position]
+                came = step.all_gather_object(value_of(step.index, size))
+            assert list(map(digest_of, came)) == [digest_of(value_of(index, size)) for index in range(3)]
+        return trainer.position
+
+    assert job(store, 3, script, returns=False) == [5, 5, 5]
+
+
+def test_an_object_that_is_registered_without_a_comparison_may_differ_and_is_sent(store):
+    class Timings:
+        def __init__(self):
+            self.seen = []
+
+        def state_dict(self):
+            return {"seen": self.seen, "now": time.perf_counter()}
+
+        def load_state_dict(self, state):
+            self.seen = list(state["seen"])
+
+    def script(crew):
+        model, optimizer = build(0)
+        trainer = DataParallel(crew, model, optimizer, timeout=TIMEOUT)
+        trainer.register("timings", timings := Timings(), compare=False)
+        for step in trainer.steps(TOTAL):
+            timings.seen.append(step.position)
+            dies(crew, 1, when=step.position == 2)
+            loss_of(model, step.shard(rows_at(step.position))).backward()
+        return timings.seen
+
+    assert job(store, 2, script) == [list(range(TOTAL))] * 2
+
+
 def late(step, model):
     loss_of(model, rows_at(0)).backward()
     step.all_gather(X)
@@ -100,6 +163,8 @@ def reweighted(step, model):
         (lambda step, _: step.all_gather(X), False, "put the loop body into `with step:`"),
         (lambda step, _: step.all_gather(X.sum()), True, "one row for each sample"),
         (lambda step, _: [step.all_gather(x) for x in step.micro_batches(X, 99)], True, "within a micro-batch"),
+        (lambda step, _: step.all_gather_object(1), False, "put the loop body into `with step:`"),
+        (lambda step, model: (model(X).sum().backward(), step.all_gather_object(1)), True, "before the first backward"),
         (late, True, "before the first backward pass"),
         (reweighted, True, "step.weight was set after the backward pass"),
     ],
