@@ -8,6 +8,7 @@ tests/impl/stores/test_server.py, tests/impl/launcher and tests/project/docs sta
 
 import atexit
 import ctypes
+import functools
 import gc
 import json
 import os
@@ -50,17 +51,21 @@ class Forked(subprocess.Popen[Any]):
     A command that only a new Python can run as it should gets one.
     """
 
+    preloaded: tuple[str, ...] = ()
+    """Further imports, for a subclass. The Python processes that its command starts are forks too."""
+
     def _execute_child(self, args: Any, *rest: Any) -> None:
         names = ["executable", "preexec_fn", "close_fds", "pass_fds", "cwd", "env", "startupinfo", "creationflags"]
         names += ["shell", "p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite", "restore_signals"]
         names += ["gid", "gids", "uid", "umask", "start_new_session", "process_group"]
         given = dict(zip(names, rest, strict=True))
-        wanted = _wanted(args, given)
+        wanted = _wanted(args, given, self.preloaded)
         if wanted is None:
             super()._execute_child(args, *rest)  # type: ignore[misc]
             return
         streams = [given["p2cread"], given["c2pwrite"], given["errwrite"]]
         server = _examples_server if subprocess.Popen is Forked else _server
+        server = _server_with(self.preloaded) if self.preloaded else server
         with _asking:
             _adopt(True)
             try:
@@ -72,7 +77,14 @@ class Forked(subprocess.Popen[Any]):
         self._close_pipe_fds(*(given[name] for name in ends))  # type: ignore[attr-defined]
 
 
-def _wanted(args: Any, given: Mapping[str, Any]) -> Wanted | None:
+@functools.cache
+def _server_with(modules: tuple[str, ...]) -> ForkServer:
+    server = _server.preloading(_FOR_EXAMPLES + modules)
+    server._path = _PATH
+    return server
+
+
+def _wanted(args: Any, given: Mapping[str, Any], preloaded: tuple[str, ...] = ()) -> Wanted | None:
     """What a fork is to do; None: only a new Python can do it."""
     if not sys.platform.startswith("linux"):  # only there can the fork get another parent
         return None
@@ -94,8 +106,8 @@ def _wanted(args: Any, given: Mapping[str, Any]) -> Wanted | None:
     if arguments[0] not in ("-m", "-c") and (arguments[0].startswith("-") or not arguments[0].endswith(".py")):
         return None
     folder = os.path.abspath(given["cwd"] or os.getcwd())
-    parent, others = os.getpid() if dies else None, subprocess.Popen is Forked
-    imports = _IMPORTS + _FOR_EXAMPLES * others
+    parent, others = os.getpid() if dies else None, subprocess.Popen is Forked or bool(preloaded)
+    imports = _IMPORTS + _FOR_EXAMPLES * others + preloaded
     return Wanted(_run, (arguments, others), environment, folder, imports, given["start_new_session"], True, parent)
 
 

@@ -13,7 +13,7 @@ INTERNAL = ("coxless/_internal", "coxless/savepoints/_internal")
 PYTORCH = tuple(f"{each}/pytorch/" for each in INTERNAL)
 INTROSPECTION = (*(f"{each}/introspection/" for each in INTERNAL), "coxless/savepoints/inferred_state/")
 
-ADAPTERS = ("coxless/savepoints/adapters/", "coxless/savepoints/trainers/", "coxless/savepoints/released/")
+ADAPTERS = ("coxless/integrations/", *(f"coxless/savepoints/{each}/" for each in ("adapters", "trainers", "released")))
 """They use the private names of their own frameworks, but none that `PYTORCH` has."""
 OF_FRAMEWORKS_TOO = {"_iterator", "_version"}
 OF_OTHER_LIBRARIES = {

@@ -11,14 +11,15 @@ from collections import deque
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-_SAVING = re.compile(r"coxless\.(track|savepoint|job_info|integrations)\b")
+_SAVING = re.compile(r"coxless\.(track|savepoint|job_info|integrations(?!\.\w+\.Crew))\b")
+_ON_A_CREW = ("CrewMixin", "CrewStrategy", "CrewTrainer")
 _NEUTRAL = re.compile(r"coxless\.(connect|stores|errors|\w+Error|__version__)\b")
 _MOST_SOURCE = 2**20
 """Beyond so many bytes, a module that does not name coxless is as unknown as an installed one."""
 
 
 def keeps_savepoints(script: str, *, module: bool, folders: Sequence[Path] = ()) -> bool:
-    """Whether it names `coxless.track` or `coxless.integrations`, and no other front end.
+    """Whether it names `coxless.track` or a Trainer with savepoints, and no other front end.
 
     Its own modules are read too: those beside it, for a `module` those in the working folder, and those in `folders`.
     """
@@ -90,6 +91,8 @@ class _Program:
         for node in nodes:
             if isinstance(node, ast.Name) and node.id in aliases:
                 yield "coxless" + attributes.get(node, "")
+            elif isinstance(node, ast.Attribute) and node.attr in _ON_A_CREW:
+                yield f"coxless.{node.attr}"
 
 
 def _imports(nodes: list[ast.AST], package: str) -> Iterator[tuple[str, str | None]]:

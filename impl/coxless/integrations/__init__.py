@@ -1,1 +1,1 @@
-"""The Trainers of transformers and Lightning, with savepoints. Their code is in `savepoints/trainers`."""
+"""The Trainers of transformers and Lightning: on `DataParallel` in `crew/`, and with `savepoints/trainers`."""

@@ -75,6 +75,7 @@ CAMPAIGNS = {
         "savepoints": Part("impl/savepoints/ impl/test_dying_threads.py"),
         "tracking": Part("impl/savepoints/rank/ impl/savepoints/inferred_state/ impl/_internal/"),
         "integrations": Part("impl/savepoints/trainers/"),
+        "trainers": Part("impl/integrations/"),
         "releases": Part("releases/"),
         "project": Part("project/ fuzz/", ("{python} -m pytest -r fE --timing",)),
     },

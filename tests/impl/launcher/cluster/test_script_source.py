@@ -30,6 +30,18 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         Path(name).write_text(text)
 
 
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from coxless.integrations.transformers import CrewTrainer as Trainer",
+        "import coxless.integrations.lightning as own\nown.CrewStrategy()",
+        "coxless.integrations.transformers.CrewMixin",
+    ],
+)
+def test_a_trainer_whose_survivors_go_on_keeps_no_savepoints(source):
+    assert not keeps(source)
+
+
 def keeps(source: str) -> bool:
     Path("train.py").write_text(f"import coxless, library, torch\n{source}")
     return keeps_savepoints("train.py", module=False)

@@ -1,0 +1,85 @@
+"""Lets Lightning's loggers go on in the same folder, on another rank or after a restart."""
+
+import csv
+import io
+import posixpath
+import tempfile
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import fsspec
+
+from coxless._internal.patching import wrapped
+from coxless.integrations.crew.job import Job
+from coxless.savepoints.trainers.lightning.packages import stock
+
+
+class Loggers:
+    """The loggers of one `fit`. Their lines wait for the commit, and go through the job's outbox."""
+
+    def __init__(self, trainer: Any, job: Job, undo: ExitStack) -> None:
+        """Make it before anything has asked a logger for its folder. `undo` ends the wrapping."""
+        self._job, self._writers = job, dict[int, Any]()
+        self.rows = [0] * len(trainer.loggers)
+        """How many lines each logger has got."""
+        kinds, folder = stock(trainer, "loggers"), job.folder(trainer.default_root_dir)
+        for number, logger in enumerate(trainer.loggers):
+            is_new = not (folder and isinstance(logger, kinds.CSVLogger | kinds.TensorBoardLogger))
+            is_new = is_new or _share_version(logger, folder, f"logger-{number}-version-")
+            if isinstance(logger, kinds.CSVLogger) and (not is_new or logger._experiment is None):
+                self._writers[number] = _writer_of(logger, is_new=is_new)
+            undo.enter_context(wrapped(logger, "log_metrics", partial(self._log, number, logger)))
+
+    def _log(self, number: int, logger: Any, log: Any, metrics: Any, step: int | None = None) -> None:
+        def write() -> None:
+            log(metrics, step)
+            logger.save()
+
+        self.rows[number] += 1
+        self._job.output(write)
+
+    def take_over(self, *, is_resume: bool) -> None:
+        """Go on in the CSV files. At a resume, drop the rows of the steps that are repeated."""
+        for number, writer in self._writers.items():
+            if not writer._fs.isfile(path := writer.metrics_file_path):
+                continue
+            text = writer._fs.read_text(path, newline="")
+            header, *rows = list(csv.reader(io.StringIO(text[: text.rfind("\n") + 1]))) or [[]]
+            if not header:
+                writer._fs.rm_file(path)
+            elif not text.endswith("\n") or (is_resume and len(rows) > self.rows[number]):
+                with writer._fs.open(f"{path}.new", "w", newline="") as file:
+                    csv.writer(file).writerows([header, *(rows := rows[: self.rows[number]] if is_resume else rows)])
+                writer._fs.mv(f"{path}.new", path)
+            writer.metrics_keys = header
+            self.rows[number] = max(self.rows[number], len(rows))  # some lines are only logged by the first rank
+
+
+def _share_version(logger: Any, folder: str, prefix: str) -> bool:
+    """Give a logger the version that the checkpoint folder names, or else name its own. Return whether that is new."""
+    files, folder = fsspec.url_to_fs(folder)
+    is_chosen, version = logger._version is not None, logger.version  # first: a rank names it before it makes a folder
+    files.makedirs(folder, exist_ok=True)
+    names = [name for each in files.ls(folder, detail=False) if (name := posixpath.basename(each)).startswith(prefix)]
+    if not names:
+        files.touch(posixpath.join(folder, prefix + ("chosen" if is_chosen else str(version))))
+    elif (named := min(names).removeprefix(prefix)).isdigit() and not is_chosen:
+        logger._version = int(named)
+    return not names
+
+
+def _writer_of(logger: Any, *, is_new: bool) -> Any:
+    """Give a CSVLogger its writer. That deletes the file which it finds, so it is made in an empty folder."""
+    with tempfile.TemporaryDirectory() as empty:
+        writer = logger._experiment = stock(logger, "loggers.csv_logs").ExperimentWriter(empty)
+    writer.log_dir, writer._fs = logger.log_dir, logger._fs
+    writer.metrics_file_path = posixpath.join(logger.log_dir, writer.NAME_METRICS_FILE)
+    writer._fs.makedirs(logger.log_dir, exist_ok=True)
+    if writer._fs.isfile(writer.metrics_file_path):
+        if is_new:
+            writer._fs.rm_file(writer.metrics_file_path)
+        else:
+            with writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
+                writer.metrics_keys = next(csv.reader(file), [])
+    return writer
