@@ -25,7 +25,7 @@ from examples.finetune.demo import Plan, run
     help="An empty folder for all output.  [default: a new one below out/]",
 )
 def main(model: str, every: int, limit: int, out: Path | None) -> None:
-    """Two ranks fine-tune a language model with LoRA through the Trainer of transformers, while they are killed.
+    """Three ranks fine-tune a language model with LoRA through the Trainer of transformers. Two are killed.
 
     Exits with 1 when a claim does not hold.
     """

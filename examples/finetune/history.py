@@ -26,8 +26,10 @@ class History:
     """The Trainer's `log_history`, without its timings."""
     best: str = ""
     """The name of the best checkpoint."""
-    adapter: bytes = b""
-    """The contents of the file with the final LoRA weights."""
+    adapter: list[float] = field(default_factory=list)
+    """The final LoRA weights."""
+    repeated: int = 0
+    """How many lines of the log were printed more than once."""
 
     def curve(self, name: str) -> tuple[list[int], list[float]]:
         """Return the steps at which the metric `name` was logged, and its values."""

@@ -15,7 +15,7 @@ def draw(usual: History, killed: History, model: str, path: Path) -> None:
     from matplotlib import pyplot
 
     figure, (losses, clock) = pyplot.subplots(1, 2, figsize=(11, 4.4), width_ratios=(3, 2), layout="constrained")
-    figure.suptitle(f"{model} with LoRA, through the Trainer of transformers, on two ranks")
+    figure.suptitle(f"{model} with LoRA, through the Trainer of transformers, on three ranks")
     for history, color, width, words in ((usual, USUAL, 5.0, "without faults"), (killed, JOB, 1.5, "with SIGKILLs")):
         losses.plot(*history.curve("loss"), color=color, linewidth=width / 2, alpha=0.45, label=f"training, {words}")
         losses.plot(

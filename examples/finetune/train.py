@@ -1,6 +1,6 @@
 """distilgpt2 learns, with LoRA, to write like the documentation of Python.
 
-    coxless run --ranks 2 examples/finetune/train.py --folder out/finetune/mine
+    coxless run --ranks 3 examples/finetune/train.py --folder out/finetune/mine
 
 It is an ordinary transformers script, except for the marked line. Kill a rank while it runs.
 """
@@ -9,7 +9,7 @@ import argparse
 from pydoc_data.topics import topics
 from typing import Any
 
-from coxless.integrations.transformers import Trainer  # changed: this Trainer, and not that of transformers
+from coxless.integrations.transformers import CrewTrainer as Trainer  # changed: not that of transformers
 
 import torch
 from peft import LoraConfig, get_peft_model
@@ -35,7 +35,7 @@ class Report(TrainerCallback):  # type: ignore[misc]
     """Prints a line for each update and each evaluation."""
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-        """Print the training loss or the evaluation loss in `logs`, on rank 0."""
+        """Print the training loss or the evaluation loss in `logs`, on the rank that writes."""
         for name, words in (("loss", "loss"), ("eval_loss", "held-out loss")):
             if name in logs and state.is_world_process_zero:
                 print(f"update {state.global_step}: {words} {logs[name]:.4f}", flush=True)
@@ -59,7 +59,6 @@ def main(options: argparse.Namespace, samples: list[Any], held_out: list[Any]) -
         save_steps=options.every,
         save_total_limit=2,
         load_best_model_at_end=True,
-        ddp_find_unused_parameters=False,
         report_to="none",
         disable_tqdm=True,
     )

@@ -9,7 +9,7 @@ from examples.finetune.picture import draw
 from examples.text.job import Job
 
 LOG = [{"step": 0, "eval_loss": 3.9}, {"step": 1, "loss": 4.0}, {"step": 2, "loss": 3.8}, {"step": 2, "eval_loss": 3.7}]
-USUAL = History({1: 1.0, 2: 2.0}, {}, LOG, "checkpoint-2", b"weights")
+USUAL = History({1: 1.0, 2: 2.0}, {}, LOG, "checkpoint-2", [0.5, -0.25])
 KILLED = replace(USUAL, updates={1: 1.0, 2: 9.0}, kills={Kill(0, 1, "loss", "training"): 1.1})
 
 
@@ -18,9 +18,12 @@ KILLED = replace(USUAL, updates={1: 1.0, 2: 9.0}, kills={Kill(0, 1, "loss", "tra
     [
         ({}, []),
         ({"kills": {}}, ["1 ranks were killed"]),
-        ({"log": [*LOG, LOG[-1]]}, ["the logs have the same 4 lines, with the same numbers"]),
+        ({"log": [*LOG, LOG[-1]]}, ["the logs have the same 4 lines, up to rounding"]),
+        ({"log": [*LOG[:3], {"step": 2, "eval_loss": 3.71}]}, ["the logs have the same 4 lines, up to rounding"]),
+        ({"repeated": 1}, ["the survivors went on, and no update was logged twice"]),
         ({"best": "checkpoint-1"}, ["both loaded checkpoint-2 as the best model"]),
-        ({"adapter": b"others"}, ["the final adapters are the same, bit for bit"]),
+        ({"adapter": [0.5, -0.251]}, ["the final adapters are the same, up to rounding"]),
+        ({"adapter": [0.500001, -0.25]}, []),
     ],
 )
 def test_each_difference_denies_its_claim(change, denied):
