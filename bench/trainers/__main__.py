@@ -45,6 +45,8 @@ def run(plan: Plan, framework: str, system: str) -> tuple[float, float]:
         done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, check=False)
         if done.returncode:
             raise click.ClickException(f"{framework} with {system} has failed:\n{(done.stdout + done.stderr)[-4000:]}")
+        if has_kill and not Path(folder, "killed").read_text():
+            raise click.ClickException(f"{framework} with {system} has ended before its rank was back: raise --after")
         updates = [each.split() for each in Path(folder, "updates").read_text().splitlines()]
     first = {int(step): float(when) for step, when in reversed(updates)}
     step = (first[killed_at - 1] - first[WARM_UP]) / plan.timed

@@ -27,7 +27,9 @@ def updated(step: int) -> None:
     if rank == "0":
         with Path("updates").open("a") as file:
             print(step, time.time(), file=file)
-    if rank == "1" and step == KILLED_AT and not (killed := Path("killed")).exists():
+    if rank == "1" and (killed := Path("killed")).exists():
+        killed.write_text("it has returned")
+    elif rank == "1" and step == KILLED_AT:
         killed.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 

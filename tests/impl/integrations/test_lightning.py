@@ -76,5 +76,5 @@ def test_it_resumes_from_a_checkpoint_of_the_unmodified_trainer(job, plain):
 @pytest.mark.long
 def test_a_counter_in_the_step_is_refused_unless_it_is_named(job):
     assert "changes the attribute 'rows' of the Classifier" in job.run(code=1, counts=True).output
-    assert "update" not in job.output and not (job.folder / "notes").exists()
+    assert not (job.folder / "notes").exists(), "an update was made"
     job.run(counts=True, crew={"local": ["rows"]})

@@ -73,7 +73,7 @@ class Job:
         self.is_first = world.rank == 0 and variable("TORCHELASTIC_RESTART_COUNT", os.environ) in (None, "0")
         """Whether this rank writes logs and files."""
         self._outbox: Outbox | None = None
-        self._is_open = self._is_over = False
+        self._is_open = self._is_over = self._has_trained = False
         self._deferred: list[Write] = []
         self._ended_with: str | None = None
 
@@ -220,7 +220,7 @@ class Job:
         self.commit()
         self._is_over = True
         if self._ended_with is None:
-            self._ended_with = self._settings
+            self._ended_with, self._has_trained = self._settings, True
 
     def reopen(self) -> None:
         """Note that a training which had ended goes on."""
@@ -233,7 +233,7 @@ class Job:
                 f"{folder} holds a training that has ended, and had other hyperparameters. To train anew, delete that "
                 "folder, or give the Trainer another one"
             )
-        if not hasattr(self, "step") and self._trainer.first:
+        if not self._has_trained and self._trainer.first:
             logger.warning("this training had ended already, and its result is loaded. To repeat it, delete %s", folder)
 
     def state_dict(self) -> dict[str, Any]:
