@@ -5,7 +5,7 @@ import re
 import time
 from importlib import import_module
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from examples.finetune.history import History, Kill
 from examples.finetune.picture import draw
@@ -67,7 +67,7 @@ def compared(usual: History, killed: History, kills: int) -> dict[str, bool]:
     }
 
 
-def _are_close(one: list[float], other: list[float]) -> bool:
+def _are_close(one: list[Any], other: list[Any]) -> bool:
     """Whether no two numbers differ by more than `ROUNDING`. Fewer ranks add the gradients in another order."""
     return len(one) == len(other) and all(
         abs(a - b) <= ROUNDING * max(1, abs(a)) for a, b in zip(one, other, strict=True)

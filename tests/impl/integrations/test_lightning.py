@@ -67,10 +67,22 @@ def test_after_the_death_of_all_the_same_command_resumes_and_no_row_is_logged_tw
 
 
 @pytest.mark.long
-def test_it_resumes_from_a_checkpoint_of_the_unmodified_trainer(job, plain):
+def test_it_resumes_from_a_checkpoint_of_the_unmodified_trainer_and_the_other_way_round(job, plain):
     options = {"loader": {"shuffle": False}}
     shutil.copy(min((plain(**options).folder / "lightning_logs/version_0/checkpoints").iterdir()), job.folder / "old")
     job.run(resume="old", **options).check(plain(**options), lines=False, only=["weights"])
+    back = type(job)(SCRIPT, job.folder.with_name("back"))
+    back.run(plain=True, resume=str(job.folder / "model/final.ckpt"), **options).check(
+        job, [0], lines=False, only=["weights"]
+    )
+
+
+@pytest.mark.long
+def test_a_launch_with_another_rate_after_the_end_is_refused_and_leaves_the_logs_alone(job):
+    logs = job.run().folder / "lightning_logs"
+    before = {each: each.read_bytes() for each in logs.rglob("*.*")}
+    assert "other hyperparameters" in job.run(code=1, rate=0.01).output
+    assert {each: each.read_bytes() for each in logs.rglob("*.*")} == before
 
 
 @pytest.mark.long

@@ -48,8 +48,8 @@ def test_any_number_of_ranks_loads_the_batches_of_one_process_also_after_a_join(
         assert epoch_of(batches, size) == epoch
         batches.evaluations += 1
         torch.manual_seed(9)
-        state, batches = unpack(*pack(batches.state_dict())), GlobalBatches(loader(2), 3)
-        batches.load_state_dict(state)
+        state, batches = unpack(*pack(batches.progress())), GlobalBatches(loader(2), 3)
+        batches.restore(state)
         batches.next_epoch()
 
 

@@ -14,8 +14,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 
 class Classifier(L.LightningModule):
-    def __init__(self):
+    def __init__(self, rate):
         super().__init__()
+        self.save_hyperparameters()
         self.net = nn.Sequential(nn.Linear(4, 8), nn.Dropout(OPTIONS.get("dropout", 0.0)), nn.Tanh(), nn.Linear(8, 3))
         self.train_accuracy, self.test_accuracy = (torchmetrics.Accuracy("multiclass", num_classes=3) for _ in "12")
         self.outputs, self.rows = [], 0
@@ -48,7 +49,7 @@ class Classifier(L.LightningModule):
         self.outputs.clear()
 
     def configure_optimizers(self):
-        optimizer = torch.optim.AdamW(self.parameters(), OPTIONS.get("rate", 0.05), eps=1e-3)
+        optimizer = torch.optim.AdamW(self.parameters(), self.hparams.rate, eps=1e-3)
         if OPTIONS.get("plateau"):
             scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, threshold=0.5)
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "ordered"}}
@@ -112,7 +113,7 @@ def main():
     settings |= {"enable_model_summary": False, **OPTIONS.get("arguments", {})}
     trainer = L.Trainer(strategy=strategy, callbacks=callbacks, logger=CSVLogger("."), plugins=[Struck()], **settings)
     loader = DataLoader(data(OPTIONS.get("samples", 53), 0), BATCH, **{"shuffle": True} | OPTIONS.get("loader", {}))
-    trainer.fit(model := Classifier(), loader, tests, ckpt_path=OPTIONS.get("resume"))
+    trainer.fit(model := Classifier(OPTIONS.get("rate", 0.05)), loader, tests, ckpt_path=OPTIONS.get("resume"))
     strike("save_model", 0)
     trainer.save_checkpoint("model/final.ckpt")
     result = {

@@ -189,13 +189,13 @@ class GlobalBatches:
         numbers = self._dealt(batch, part.participant, part.size) or [batch * self._ranks]
         return [(seed_of(self.seed, "load", epoch, each), self._order[each]) for each in numbers]
 
-    def state_dict(self) -> dict[str, Any]:
-        """Return what determines this epoch's order and the next."""
+    def progress(self) -> dict[str, Any]:
+        """Return what determines this epoch's order and the next. Lightning would save a `state_dict` in its files."""
         counts = {"epoch": self.epoch, "evaluations": self.evaluations, "size": self._size}
         return {"seed": self.seed, "generators": self._start, **counts}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load a state. Raises StateMismatchError if its global batches have another size."""
+    def restore(self, state: dict[str, Any]) -> None:
+        """Load a `progress`. Raises StateMismatchError if its global batches have another size."""
         if state["size"] != self._size:
             raise StateMismatchError(
                 f"the training has global batches of {state['size']} samples, and here they have {self._size}: let "

@@ -64,7 +64,7 @@ class Job:
         """`options` are those of `DataParallel`, and `local`: attributes that a micro-batch may change on its rank."""
         if variable(USES_SAVEPOINTS, os.environ):
             raise RefusalError("this Trainer's survivors go on, so it takes no savepoints: leave out --savepoints")
-        self._options = {"on_error": "leave", **options}
+        self._options: dict[str, Any] = {"on_error": "leave", **options}
         self.local = {local} if isinstance(local := self._options.pop("local", ()), str) else set(local)
         self._is_alone = variable("RANK", os.environ) is None
         world = world_from(0, 1, 1) if self._is_alone else world_from(None, None, 1)
@@ -80,7 +80,7 @@ class Job:
     def folder(self, root: str) -> str:
         """Return the checkpoint folder, given that of the Trainer."""
         chosen = self._options.setdefault("checkpoint", os.path.join(root, FOLDER))
-        return os.fspath(Settings().checkpoint() or chosen or "")
+        return str(Settings().checkpoint() or chosen or "")
 
     @contextmanager
     def joined(self) -> Iterator[None]:
@@ -119,7 +119,8 @@ class Job:
         rates = [group.get("initial_lr", group.get("lr")) for group in optimizer.param_groups]
         self._program, self._optimizer, self._settings = program, optimizer, repr((settings, rates))
         self._generators = Generators(next(model.parameters()).device)
-        trainer = DataParallel(self._crew, model, optimizer, scaler=scaler, **{"timeout": timeout} | self._options)
+        self._options.setdefault("timeout", timeout)
+        trainer = DataParallel(self._crew, model, optimizer, scaler=scaler, **self._options)
         for number, scheduler in enumerate(schedulers):
             trainer.register(f"scheduler {number}", scheduler)
         trainer.register("trainer", self, compare=False)
@@ -222,6 +223,11 @@ class Job:
         if self._ended_with is None:
             self._ended_with, self._has_trained = self._settings, True
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the training has come to its end, perhaps in an earlier launch."""
+        return self._ended_with is not None
+
     def reopen(self) -> None:
         """Note that a training which had ended goes on."""
         self._ended_with = None
@@ -238,11 +244,11 @@ class Job:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state of the data, the loop and the callbacks."""
-        return {"batches": self.batches.state_dict(), "ended": self._ended_with, **self._program.state_dict()}
+        return {"batches": self.batches.progress(), "ended": self._ended_with, **self._program.state_dict()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load that state."""
-        self.batches.load_state_dict(state["batches"])
+        self.batches.restore(state["batches"])
         self._ended_with = state["ended"]
         self._program.load_state_dict(state)
 

@@ -137,7 +137,7 @@ class Loop:
         items = sum(count for count, _ in counts.values())
         self._call("on_step_begin")
         trainer.current_gradient_accumulation_steps, seen = len(window), state.num_input_tokens_seen
-        results = {}
+        results: dict[int, Any] = {}
         for piece in job.micro_batches(pieces, shares):
             job.seed(piece.number)
             share = shares[piece.number]

@@ -105,7 +105,7 @@ class Fit:
         """Make the next transaction: a validation, an update, or the end or the beginning of an epoch."""
         trainer, job, epoch = self._trainer, self._job, self._epoch
         if not self._has_begun and job.is_first:
-            self._loggers.take_over(is_resume=True)
+            self._loggers.take_over(is_resume=not job.has_ended)
         self._has_begun = True
         validates = self._owes_end and epoch._should_check_val_fx(_Fetcher())
         first = epoch.batch_progress.current.ready
@@ -224,7 +224,7 @@ class Fit:
             batches[number // job.ranks][number] = record
         for records in batches.values():
             self._logs.replay(list(records.values()))
-        loss = sum(record["loss"] * self._shares[number] for number, record in batches[self._window[-1]].items())
+        loss: Any = sum(record["loss"] * self._shares[number] for number, record in batches[self._window[-1]].items())
         return loss.to(self._trainer.strategy.root_device)
 
     # -- a validation
@@ -292,7 +292,7 @@ class Fit:
         trainer = self._trainer
         trainer.strategy.lead(is_first)
         if is_first:
-            self._loggers.take_over(is_resume=not self._has_begun)
+            self._loggers.take_over(is_resume=not (self._has_begun or self._job.has_ended))
         if (bar := trainer.progress_bar_callback) is not None and is_first:
             bar.enable()
             bar.on_train_start(trainer, trainer.lightning_module)
@@ -339,6 +339,8 @@ class Fit:
         self._attributes.load_state_dict(state["callbacks"])
         for name in self._stateful.keys() & state["exported"].keys():
             self._stateful[name].load_state_dict(state["exported"][name])
+        for timer in callbacks_of(trainer, "Timer"):  # it adds the time since its start to the loaded one
+            timer.on_train_start(trainer, trainer.lightning_module)
 
 
 def _marks_of(batch: Any) -> list[tuple[int, int]]:

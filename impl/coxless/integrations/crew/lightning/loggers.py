@@ -4,13 +4,13 @@ import csv
 import io
 import posixpath
 import tempfile
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any
 
 import fsspec
 
-from coxless._internal.patching import wrapped
+from coxless._internal.patching import skipped, wrapped
 from coxless.integrations.crew.job import Job
 from coxless.savepoints.trainers.lightning.packages import stock
 
@@ -28,7 +28,9 @@ class Loggers:
             is_new = not (folder and isinstance(logger, kinds.CSVLogger | kinds.TensorBoardLogger))
             is_new = is_new or _share_version(logger, folder, f"logger-{number}-version-")
             if isinstance(logger, kinds.CSVLogger) and (not is_new or logger._experiment is None):
-                self._writers[number] = _writer_of(logger, is_new=is_new)
+                self._writers[number] = writer = _writer_of(logger, is_new=is_new)
+                if writer._fs.isfile(posixpath.join(writer.log_dir, writer.NAME_HPARAMS_FILE)):
+                    undo.enter_context(skipped(logger, "log_hyperparams"))  # this launch may be refused for its own
             undo.enter_context(wrapped(logger, "log_metrics", partial(self._log, number, logger)))
 
     def _log(self, number: int, logger: Any, log: Any, metrics: Any, step: int | None = None) -> None:
@@ -76,10 +78,9 @@ def _writer_of(logger: Any, *, is_new: bool) -> Any:
     writer.log_dir, writer._fs = logger.log_dir, logger._fs
     writer.metrics_file_path = posixpath.join(logger.log_dir, writer.NAME_METRICS_FILE)
     writer._fs.makedirs(logger.log_dir, exist_ok=True)
-    if writer._fs.isfile(writer.metrics_file_path):
-        if is_new:
-            writer._fs.rm_file(writer.metrics_file_path)
-        else:
-            with writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
-                writer.metrics_keys = next(csv.reader(file), [])
+    for name in (writer.NAME_METRICS_FILE, writer.NAME_HPARAMS_FILE) if is_new else ():
+        with suppress(FileNotFoundError):
+            writer._fs.rm_file(posixpath.join(logger.log_dir, name))
+    with suppress(FileNotFoundError), writer._fs.open(writer.metrics_file_path, "r", newline="") as file:
+        writer.metrics_keys = next(csv.reader(file), [])
     return writer

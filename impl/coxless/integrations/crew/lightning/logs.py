@@ -102,7 +102,7 @@ def _can_merge(metric: Any) -> bool:
 def _emptied(metric: Any) -> dict[str, Any]:
     """Give a metric new, empty states, and return the attributes that it had."""
     before = {name: vars(metric)[name] for name in (*metric._defaults, *_CACHES)}
-    empty = {
+    empty: dict[str, Any] = {
         name: each.to(metric.device, copy=True) if isinstance(each, Tensor) else []
         for name, each in metric._defaults.items()
     }

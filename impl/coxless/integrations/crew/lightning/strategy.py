@@ -38,7 +38,7 @@ class CrewStrategy:
     def __new__(cls, **_: Any) -> Self:
         """Return a strategy of the package of Lightning that the script has imported."""
         package = min(PACKAGES, key=lambda name: (name not in sys.modules, not find_spec(name.partition(".")[0])))
-        return object.__new__(_with_base(cls, package))  # type: ignore[no-any-return]
+        return object.__new__(_with_base(cls, package))  # type: ignore[arg-type, no-any-return]
 
     def __init__(self, **options: Any) -> None:
         """Makes the strategy. It joins the crew in `fit`.
@@ -49,8 +49,8 @@ class CrewStrategy:
                 of the module or a callback that a step may set on its own rank, since no result depends on them.
         """
         super().__init__()
-        self._job, self._fit, self._undo = Job(options), None, ExitStack()
-        self._preparing = ExitStack()
+        self._job, self._undo, self._preparing = Job(options), ExitStack(), ExitStack()
+        self._fit: Fit | None = None
         self.lead(self._job.is_first)
 
     @property
