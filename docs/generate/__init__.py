@@ -6,7 +6,7 @@ A page asks for one with two comments, and `python -m docs.generate` fills the l
     <!-- end -->
 
 `result NAME` is bench/results/NAME.md, `api NAME ...` the docstrings of dotted names, and `commands` all options.
-`protocol`, `overhead`, `summary`, `goodput` and `mutation` are headline figures from those results.
+`gpu`, `protocol`, `overhead`, `summary`, `goodput` and `mutation` are headline figures from those results.
 `docstrings TITLE PATH ...` is the section `TITLE:` of the module docstrings in those files or folders.
 The other kinds are the functions of tables.py.
 """
@@ -19,7 +19,7 @@ from docs.generate import tables
 from docs.generate.api import api
 from docs.generate.commands import commands
 from docs.generate.docstrings import docstrings
-from docs.generate.figures import goodput, mutation, overhead, protocol, summary
+from docs.generate.figures import goodput, gpu, mutation, overhead, protocol, summary
 
 ROOT = Path(__file__).resolve().parents[2]
 REGION = re.compile(r"^(<!-- generated: (\w+)([^>]*)-->\n)(?:(?!<!-- generated).*\n)*?<!-- end -->$", re.MULTILINE)
@@ -43,6 +43,7 @@ WRITERS: dict[str, Callable[..., str]] = {
     "schemas": tables.schemas,
     "sizes": tables.sizes,
     "protocol": protocol,
+    "gpu": gpu,
     "overhead": overhead,
     "summary": summary,
     "goodput": goodput,

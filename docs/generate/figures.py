@@ -84,6 +84,22 @@ def protocol() -> str:
     return "| what | coxless | torchft |\n|---|---|---|\n" + "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
+def gpu() -> str:
+    """The README's paragraph on a step, a kill and a checkpoint on a GPU."""
+    steps, checkpoint = _read("gpu-steps.md"), _read("gpu-checkpoint.md")
+    alone = [at for at, ranks in enumerate(column(steps, "ranks")) if ranks == 1]
+    ours, peer, plain = (
+        [column(steps, title)[at] for at in alone] for title in ("coxless / plain", "torchft / plain", "plain, ms")
+    )
+    text = (
+        f"On [one H200](bench/README.md#on-a-gpu), a step of {_range(plain, 0)} ms takes {_range(ours, 2)} times as "
+        f"long with `DataParallel` as in plain torch, and {_range(peer, 2)} times with torchft 0.2.0. On NCCL, the "
+        f"survivors of a kill pause for {max(column(_read('gpu-kill.md'), 'coxless, s')):.1f} s. A checkpoint of "
+        f"{column(checkpoint, 'state')[0]:.0f} GB pauses the training for {max(column(checkpoint, 'pause')):.2f} s."
+    )
+    return textwrap.fill(text, 110, break_on_hyphens=False)
+
+
 def overhead() -> str:
     """The README's sentence on the cost without faults."""
     return (

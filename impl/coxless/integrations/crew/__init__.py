@@ -9,6 +9,11 @@ batches.py       the global batches, and their micro-batches, which do not depen
 effects.py       takes what a micro-batch leaves on a Python object to all ranks
 attributes.py    the state of callbacks
 outbox.py        logs and files, whose writer may die
-transformers.py  the mixin, and evaluation.py its evaluation
+transformers.py  the mixin, with its loop in transformers_loop.py and evaluation.py
 lightning/       the strategy
+
+Patches:
+    - `CrewMixin`: its import makes a default process group of this rank alone. Accelerate would make one of all ranks.
+    - `CrewStrategy`: during `fit` it replaces methods of that Trainer's own loops and loggers, and no class. It removes
+      Lightning's handler of SIGTERM, and changes `rank_zero_only.rank` when another rank begins to write.
 """

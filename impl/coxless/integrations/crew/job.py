@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, Protocol
 
 from torch import nn
@@ -21,6 +22,7 @@ from coxless.launcher.extension import USES_SAVEPOINTS
 from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings, world_from
 from coxless.runtime.crew import join
+from coxless.storage.objects import Url, locate
 from coxless.training import DataParallel, Step
 from coxless.training.data.generators import Generators
 
@@ -77,10 +79,10 @@ class Job:
         self._deferred: list[Write] = []
         self._ended_with: str | None = None
 
-    def folder(self, root: str) -> str:
+    def folder(self, root: str) -> Path | Url | None:
         """Return the checkpoint folder, given that of the Trainer."""
         chosen = self._options.setdefault("checkpoint", os.path.join(root, FOLDER))
-        return str(Settings().checkpoint() or chosen or "")
+        return Settings().checkpoint() or (chosen and locate(chosen))
 
     @contextmanager
     def joined(self) -> Iterator[None]:

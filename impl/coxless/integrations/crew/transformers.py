@@ -1,8 +1,4 @@
-"""A mixin for the Trainer of transformers, whose survivors go on.
-
-Importing it under a launcher makes a default process group of this rank alone. Accelerate would otherwise make one of
-all ranks, which no restarted rank could join.
-"""
+"""A mixin for the Trainer of transformers, whose survivors go on."""
 
 import copy
 import os
@@ -27,6 +23,7 @@ if tuple(map(int, transformers.__version__.split(".")[:2])) < (5, 17):
         "use savepoints"
     )
 if variable("LOCAL_RANK", os.environ) is not None and not dist.is_initialized():
+    # Accelerate would make a group of all ranks, which no restarted rank could join.
     with replaced(sys, "excepthook", sys.excepthook):  # torch's own would call each rank "rank0"
         dist.init_process_group(store=dist.HashStore(), rank=0, world_size=1)
 

@@ -6,13 +6,14 @@ import posixpath
 import tempfile
 from contextlib import ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from typing import Any
-
-import fsspec
 
 from coxless._internal.patching import skipped, wrapped
 from coxless.integrations.crew.job import Job
 from coxless.savepoints.trainers.lightning.packages import stock
+from coxless.storage.objects import Url
+from coxless.training.restart.checkpoints import Checkpoints
 
 
 class Loggers:
@@ -25,8 +26,9 @@ class Loggers:
         """How many lines each logger has got."""
         kinds, folder = stock(trainer, "loggers"), job.folder(trainer.default_root_dir)
         for number, logger in enumerate(trainer.loggers):
-            is_new = not (folder and isinstance(logger, kinds.CSVLogger | kinds.TensorBoardLogger))
-            is_new = is_new or _share_version(logger, folder, f"logger-{number}-version-")
+            is_new = True
+            if folder and isinstance(logger, kinds.CSVLogger | kinds.TensorBoardLogger):
+                is_new = _share_version(logger, folder, f"logger-{number}-version-")
             if isinstance(logger, kinds.CSVLogger) and (not is_new or logger._experiment is None):
                 self._writers[number] = writer = _writer_of(logger, is_new=is_new)
                 if writer._fs.isfile(posixpath.join(writer.log_dir, writer.NAME_HPARAMS_FILE)):
@@ -58,14 +60,14 @@ class Loggers:
             self.rows[number] = max(self.rows[number], len(rows))  # some lines are only logged by the first rank
 
 
-def _share_version(logger: Any, folder: str, prefix: str) -> bool:
+def _share_version(logger: Any, folder: Path | Url, prefix: str) -> bool:
     """Give a logger the version that the checkpoint folder names, or else name its own. Return whether that is new."""
-    files, folder = fsspec.url_to_fs(folder)
     is_chosen, version = logger._version is not None, logger.version  # first: a rank names it before it makes a folder
-    files.makedirs(folder, exist_ok=True)
-    names = [name for each in files.ls(folder, detail=False) if (name := posixpath.basename(each)).startswith(prefix)]
+    if isinstance(folder, Path):
+        folder.mkdir(parents=True, exist_ok=True)
+    names = [name for name in Checkpoints(folder).names() if name.startswith(prefix)]
     if not names:
-        files.touch(posixpath.join(folder, prefix + ("chosen" if is_chosen else str(version))))
+        (folder / f"{prefix}{'chosen' if is_chosen else version}").write_bytes(b"")
     elif (named := min(names).removeprefix(prefix)).isdigit() and not is_chosen:
         logger._version = int(named)
     return not names
