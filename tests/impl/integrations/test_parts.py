@@ -155,6 +155,17 @@ def test_the_trainer_of_transformers_refuses_what_needs_all_ranks(arguments, tmp
 
 
 @pytest.mark.slow
+def test_a_mixin_behind_the_trainer_and_a_misspelt_option_are_refused_at_once():
+    transformers = pytest.importorskip("transformers")
+    from coxless.integrations.transformers import CrewMixin, CrewTrainer
+
+    with pytest.raises(TypeError, match="put it first"):
+        type("Mine", (transformers.Trainer, CrewMixin), {})
+    with pytest.raises(TypeError, match="'evry'"):
+        CrewTrainer(crew_options={"evry": 5})
+
+
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 def test_lightning_refuses_manual_optimization_before_it_joins(tmp_path):
     lightning = pytest.importorskip("lightning")

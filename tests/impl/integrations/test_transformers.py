@@ -42,8 +42,13 @@ def test_two_ranks_die_for_good_while_they_save_and_the_last_one_writes_all(job,
     "options",
     [
         {"model": "lora", "arguments": {"activation_checkpointing": True}},
-        {"model": "bert", "arguments": {"gradient_accumulation_steps": 3, "metric_for_best_model": "right"}},
+        {
+            "model": "bert",
+            "logs": True,
+            "arguments": {"gradient_accumulation_steps": 3, "metric_for_best_model": "right"},
+        },
         {"model": "sft"},
+        {"model": "t5"},
         {"patience": 1, "arguments": {"metric_for_best_model": "rows"}},
         {"arguments": {"eval_strategy": "epoch", "save_strategy": "best", "logging_strategy": "epoch"}},
         {"arguments": {"dataloader_drop_last": True, "dataloader_num_workers": 1, "max_steps": 11}},
@@ -55,7 +60,7 @@ def test_two_ranks_die_for_good_while_they_save_and_the_last_one_writes_all(job,
             }
         },
     ],
-    ids=["lora", "classifier", "sft", "early stop", "by epochs", "workers", "plateau"],
+    ids=["lora", "classifier", "sft", "seq2seq", "early stop", "by epochs", "workers", "plateau"],
 )
 def test_the_features_of_the_trainer_work_through_a_death(job, plain, options):
     job.run(faults=[["forward", 0, 2]], awaits=True, **options)
@@ -63,6 +68,11 @@ def test_the_features_of_the_trainer_work_through_a_death(job, plain, options):
     if options.get("model") == "sft":  # TRL logs the mean of its micro-batches' means
         job.forget("entropy", "mean_token_accuracy"), reference.forget("entropy", "mean_token_accuracy")
     job.check(reference)
+
+
+@pytest.mark.long
+def test_a_process_group_of_all_ranks_is_refused_since_only_its_rank_0_would_save(job):
+    assert "before the TrainingArguments are made" in job.run("--restarts", "0", code=1, group=True).output
 
 
 @pytest.mark.long

@@ -6,6 +6,8 @@ import torch
 import transformers
 from saboteur import BATCH, IS_PLAIN, OPTIONS, RANK, arrive, await_return, note, strike
 
+if OPTIONS.get("group"):
+    torch.distributed.init_process_group("gloo")
 if IS_PLAIN:
     BASES = ()
 else:
@@ -46,7 +48,10 @@ class Watcher(transformers.TrainerCallback):
 class Struck:
     def compute_loss(self, model, *arguments, **named):
         strike("forward" if model.training else "evaluation", self.state.global_step)
-        return super().compute_loss(model, *arguments, **named)
+        result = super().compute_loss(model, *arguments, **named)
+        if OPTIONS.get("logs"):
+            self.log({"first token": arguments[0]["input_ids"][:, 0].float().mean().item()})
+        return result
 
     def _save_optimizer_and_scheduler(self, folder):
         strike("save", self.state.global_step)
@@ -77,6 +82,9 @@ def accuracy(prediction):
 def model_of():
     transformers.set_seed(0)
     dropout = OPTIONS.get("dropout", 0.0)
+    if KIND == "t5":
+        sizes = {"d_model": 8, "d_ff": 8, "d_kv": 4, "num_layers": 1, "num_heads": 1, "decoder_start_token_id": 0}
+        return transformers.T5ForConditionalGeneration(transformers.T5Config(vocab_size=16, dropout_rate=0.0, **sizes))
     if KIND == "bert":
         sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
         rates = {"hidden_dropout_prob": dropout, "attention_probs_dropout_prob": dropout}
@@ -128,9 +136,11 @@ def main():
         base, args, named["processing_class"] = trl.SFTTrainer, trl.SFTConfig("out", **settings), tokenizer
     else:
         train, test = ([{"input_ids": row} for row in each] for each in (train, test))
-        base, args = transformers.Trainer, transformers.TrainingArguments("out", **settings)
+        kind = "Seq2Seq" * (KIND == "t5")
+        base = getattr(transformers, f"{kind}Trainer")
+        args = getattr(transformers, f"{kind}TrainingArguments")("out", **settings)
         named |= {"data_collator": padded, "compute_metrics": accuracy}
-        named["preprocess_logits_for_metrics"] = lambda logits, _: logits.argmax(-1)
+        named["preprocess_logits_for_metrics"] = lambda logits, _: (logits[0] if KIND == "t5" else logits).argmax(-1)
     trainer = type("Trainer", (Struck, *BASES, base), {})(
         model_of(), args=args, train_dataset=train, eval_dataset=test, **named
     )

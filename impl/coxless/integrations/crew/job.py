@@ -1,5 +1,6 @@
 """Runs a Trainer's loop as transactions of `DataParallel`."""
 
+import inspect
 import logging
 import os
 from collections import Counter
@@ -68,6 +69,7 @@ class Job:
             raise RefusalError("this Trainer's survivors go on, so it takes no savepoints: leave out --savepoints")
         self._options: dict[str, Any] = {"on_error": "leave", **options}
         self.local = {local} if isinstance(local := self._options.pop("local", ()), str) else set(local)
+        inspect.signature(DataParallel).bind_partial(**self._options)  # a misspelt one fails before the set-up
         self._is_alone = variable("RANK", os.environ) is None
         world = world_from(0, 1, 1) if self._is_alone else world_from(None, None, 1)
         self.ranks = world.world_size

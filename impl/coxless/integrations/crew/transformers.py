@@ -41,6 +41,11 @@ class CrewMixin:
     args: Any
     optimizer: Any
 
+    def __init_subclass__(cls, **named: Any) -> None:
+        super().__init_subclass__(**named)
+        if transformers.Trainer in cls.__mro__[: cls.__mro__.index(CrewMixin)]:
+            raise TypeError(f"CrewMixin has no effect in {cls.__name__}: put it first among the bases")
+
     def __init__(self, *arguments: Any, crew_options: Mapping[str, Any] | None = None, **named: Any) -> None:
         """Takes the arguments of the Trainer.
 
@@ -112,10 +117,11 @@ def _check(args: Any) -> None:
     for name, value, reason in refused:
         if value:
             refuse(f"{name}={value!r}"[:200], reason)
-    if args.world_size > 1:
+    if dist.is_initialized() and dist.get_world_size() > 1:
         raise RefusalError(
-            f"these TrainingArguments have made a process group of {args.world_size} ranks, which no restarted rank "
-            "could join: import the Trainer of coxless before you make them, and leave out init_process_group()"
+            f"the script has a process group of {dist.get_world_size()} ranks, which no restarted rank could join. "
+            "Put `from coxless.integrations.transformers import CrewTrainer` (or CrewMixin) before the "
+            "TrainingArguments are made, and leave out init_process_group()"
         )
     if args.n_gpu > 1:
         raise RefusalError(f"this process sees {args.n_gpu} GPUs: start it with `coxless run --ranks {args.n_gpu}`")

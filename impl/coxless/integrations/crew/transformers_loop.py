@@ -1,10 +1,11 @@
 """The training loop of transformers' Trainer, cut into transactions."""
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from statistics import fmean
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from coxless._internal.patching import replaced
 from coxless.integrations.crew.attributes import Attributes, by_class
 from coxless.integrations.crew.batches import Piece
 from coxless.integrations.crew.effects import Effects
-from coxless.integrations.crew.evaluation import shared_evaluation
+from coxless.integrations.crew.evaluation import recorded, shared_evaluation
 from coxless.integrations.crew.job import Job, shares_of
 
 _FLAGS = ("should_evaluate", "should_save", "should_epoch_stop", "should_training_stop")
@@ -144,7 +145,7 @@ class Loop:
             # Times its share, this is the piece's part of the global batch's loss, whether that uses the number or not.
             own = torch.tensor(items * share, device=trainer.args.device) if counts[piece.number][1] else None
             flos = float(trainer.floating_point_ops(piece.data))
-            with self._effects.recorded("training_step") as record:
+            with recorded(trainer, self._effects, "training_step") as record:
                 loss = trainer.training_step(self._model, piece.data, own)
             trainer._track_num_input_tokens(piece.data)
             tokens, state.num_input_tokens_seen = state.num_input_tokens_seen - seen, seen
@@ -152,13 +153,16 @@ class Loop:
         for _ in window[1:]:
             self._call("on_substep_end")
         job.average(round(sum(shares.values())))
-        self._add_up(job.gather({number: [float(loss), *rest] for number, (loss, *rest) in results.items()}))
+        results = job.gather({number: [float(loss), *rest] for number, (loss, *rest) in results.items()})
+        self._add_up(results)
         clipped = trainer._clip_grad_norm(self._model) if trainer.args.max_grad_norm > 0 else None
         norm = trainer._get_grad_norm(self._model, grad_norm=clipped)
         self._call("on_pre_optimizer_step")
         scaler = trainer.accelerator.scaler
         scale = scaler and scaler.get_scale()
         job.commit()
+        for logs in _merged_logs({number: each[-1]["logs"] for number, each in results.items()}, shares, job.ranks):
+            trainer.log(logs)
         self._call("on_optimizer_step")
         place.batch, place.grad_norm, place.learning_rate = window.stop, float(norm), trainer._get_learning_rate()
         is_skipped = scaler is not None and scaler.get_scale() < scale
@@ -266,6 +270,20 @@ class Loop:
             trainer.control.should_training_stop = False
             self._place.is_open |= self._place.batch < len(self._job.batches)
             self._job.reopen()
+
+
+def _merged_logs(logs: dict[int, list[Any]], shares: dict[int, float], ranks: int) -> Iterator[dict[str, Any]]:
+    """Yield what `compute_loss` would log for each global batch: the weighted means over its micro-batches."""
+    parts: dict[Any, list[tuple[float, dict[str, Any]]]] = {}
+    for number, own in logs.items():
+        for at, call in enumerate(own):
+            parts.setdefault((number // ranks, at, *call), []).append((shares[number], call))
+    for same in parts.values():
+        weights, calls = zip(*same, strict=True)
+        yield {
+            name: first if isinstance(first, str) else fmean([each[name] for each in calls], weights)
+            for name, first in calls[0].items()
+        }
 
 
 def _is_stock(callback: object) -> bool:

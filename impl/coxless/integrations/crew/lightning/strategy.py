@@ -35,15 +35,20 @@ class CrewStrategy:
     accelerator: Any
     checkpoint_io: Any
 
-    def __new__(cls, **_: Any) -> Self:
-        """Return a strategy of the package of Lightning that the script has imported."""
-        package = min(PACKAGES, key=lambda name: (name not in sys.modules, not find_spec(name.partition(".")[0])))
+    def __new__(cls, *, package: str = "", **_: Any) -> Self:
+        """Return a strategy of one of Lightning's two packages."""
+        if package not in ("", *PACKAGES):
+            raise ValueError(f"package is {package!r}: give {' or '.join(map(repr, PACKAGES))}")
+        package = package or min(
+            PACKAGES, key=lambda name: (name not in sys.modules, not find_spec(name.split(".")[0]))
+        )
         return object.__new__(_with_base(cls, package))  # type: ignore[arg-type, no-any-return]
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, package: str = "", **options: Any) -> None:
         """Makes the strategy. It joins the crew in `fit`.
 
         Args:
+            package: "pytorch_lightning" for the Trainer of that package, if `lightning` is imported too.
             options: Those of `DataParallel`, such as `every`. Its `checkpoint` is by default the folder
                 `coxless-checkpoints` in `default_root_dir`, and its `timeout` is 30 minutes. `local` lists attributes
                 of the module or a callback that a step may set on its own rank, since no result depends on them.
