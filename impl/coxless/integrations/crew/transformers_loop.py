@@ -161,8 +161,11 @@ class Loop:
         scaler = trainer.accelerator.scaler
         scale = scaler and scaler.get_scale()
         job.commit()
-        for logs in _merged_logs({number: each[-1]["logs"] for number, each in results.items()}, shares, job.ranks):
-            trainer.log(logs)
+        asked = {number: record["logs"] for number, (*_, record) in results.items()}
+        for batch, logs in _merged_logs(asked, shares, job.ranks):
+            before = sum(tokens for number, (*_, tokens, _) in results.items() if number // job.ranks < batch)
+            with replaced(state, "num_input_tokens_seen", seen + before):
+                trainer.log(logs)
         self._call("on_optimizer_step")
         place.batch, place.grad_norm, place.learning_rate = window.stop, float(norm), trainer._get_learning_rate()
         is_skipped = scaler is not None and scaler.get_scale() < scale
@@ -272,18 +275,21 @@ class Loop:
             self._job.reopen()
 
 
-def _merged_logs(logs: dict[int, list[Any]], shares: dict[int, float], ranks: int) -> Iterator[dict[str, Any]]:
-    """Yield what `compute_loss` would log for each global batch: the weighted means over its micro-batches."""
+def _merged_logs(logs: dict[int, list[Any]], shares: dict[int, float], ranks: int) -> Iterator[tuple[int, Any]]:
+    """Yield each global batch with what `compute_loss` would log for it: the means over its micro-batches."""
     parts: dict[Any, list[tuple[float, dict[str, Any]]]] = {}
     for number, own in logs.items():
         for at, call in enumerate(own):
             parts.setdefault((number // ranks, at, *call), []).append((shares[number], call))
-    for same in parts.values():
+    for (batch, *_), same in parts.items():
         weights, calls = zip(*same, strict=True)
-        yield {
-            name: first if isinstance(first, str) else fmean([each[name] for each in calls], weights)
-            for name, first in calls[0].items()
-        }
+        yield (
+            batch,
+            {
+                name: first if isinstance(first, str) else fmean([each[name] for each in calls], weights)
+                for name, first in calls[0].items()
+            },
+        )
 
 
 def _is_stock(callback: object) -> bool:

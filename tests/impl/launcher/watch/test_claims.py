@@ -161,8 +161,8 @@ def test_a_superseded_rank_is_not_restarted_nor_its_successor_replaced(launchers
     where = {"ranks": 1, "store": new_run(), "run_id": "x"}
     old = launchers.start(LOOP, **where)
     launchers.until(lambda: "0: with 0" in old.lines)
-    variables = {"RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_RESTART_COUNT": "0", "COXLESS_RUN_ID": "x"}
-    variables |= {"COXLESS_STORE": old.store_address}
+    variables = {"RANK": "0", "WORLD_SIZE": "1", "TORCHELASTIC_RESTART_COUNT": "1", "COXLESS_RUN_ID": "x"}
+    variables |= {"COXLESS_STORE": old.store_address}  # only a launcher's restart replaces a rank that is alive
     command = [sys.executable, "-c", PRELUDE + LOOP]
     with subprocess.Popen(command, env=os.environ | variables, stdout=subprocess.DEVNULL) as by_hand:
         try:
