@@ -117,6 +117,7 @@ def test_a_second_job_on_the_folder_is_refused_before_its_first_step_and_a_resub
 def test_a_job_whose_folder_was_taken_over_ends_with_its_state_rescued(machines, start):
     first = start(None)
     first.until("checkpoint of step")
+    first.commits()  # a savepoint that the folder has needs no rescue
     write_owner(machines.folder / "checkpoints", Owner("other", "second"))
     assert first.wait() == 1 and first.rescued
     assert "the job ends: another job (run 'second') has taken over" in first.output
