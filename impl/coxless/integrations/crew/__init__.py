@@ -14,6 +14,5 @@ lightning/       the strategy
 
 Patches:
     - `CrewMixin`: its import makes a default process group of this rank alone. Accelerate would make one of all ranks.
-    - `CrewStrategy`: during `fit` it replaces methods of that Trainer's own loops and loggers, and no class. It removes
-      Lightning's handler of SIGTERM, and changes `rank_zero_only.rank` when another rank begins to write.
+      During an evaluation and a micro-batch, it replaces methods of that one Trainer.
 """

@@ -163,7 +163,8 @@ class Fit:
         self._scaled = job.micro_batches(self._pieces, self._shares)
         with ExitStack() as stack:
             stack.enter_context(skipped(optimization, "_make_backward_fn"))  # `training_step` has made the passes
-            stack.enter_context(skipped(self._trainer.lightning_module, "optimizer_zero_grad"))
+            counted = optimization.optim_progress.optimizer.zero_grad.increment_completed
+            stack.enter_context(overridden(optimization, "_optimizer_zero_grad", lambda *_: counted()))
             stack.enter_context(wrapped(self._trainer.strategy, "batch_to_device", self._note_batch))
             try:
                 for number in window:

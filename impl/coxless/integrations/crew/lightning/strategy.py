@@ -12,7 +12,7 @@ from typing import Any, Self
 
 import torch
 
-from coxless._internal.patching import overridden
+from coxless._internal.patching import overridden, replaced
 from coxless.integrations.crew.batches import GlobalBatches, refuse
 from coxless.integrations.crew.job import Job
 from coxless.integrations.crew.lightning.fit import Fit
@@ -120,7 +120,8 @@ class CrewStrategy:
         if (scaler := getattr(precision, "scaler", None)) is not None:
             scaler.unscale_(optimizer)
         precision._after_closure(self.lightning_module, optimizer)
-        self._job.commit()
+        with replaced(self.lightning_module, "_current_fx_name", None):  # or each commit would search all attributes
+            self._job.commit()
         return loss
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
