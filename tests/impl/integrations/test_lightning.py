@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 
-pytest.importorskip("lightning", reason="lightning is not installed")
 pytestmark = pytest.mark.processes
 SCRIPT = "lightning"
 

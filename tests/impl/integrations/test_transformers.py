@@ -4,7 +4,6 @@ import shutil
 
 import pytest
 
-pytest.importorskip("transformers", reason="transformers is not installed")
 pytestmark = pytest.mark.processes
 SCRIPT = "transformers"
 
