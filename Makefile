@@ -123,6 +123,7 @@ bench: $(STAMP)
 	$(BIN)/python -m bench.barriers.startup
 	$(BIN)/python -m bench.training
 	$(BIN)/python -m bench.loading
+	$(BIN)/python -m bench.checkpoints
 	$(BIN)/python -m bench.recovery.savepoints
 	$(BIN)/python -m bench.recovery.savepoints --name steps
 	$(BIN)/python -m bench.recovery.savepoints --name pauses --kills 0 $(addprefix --only ,ddp-cleared-1g fsdp-cleared-1g ddp-frozen fsdp-frozen)

@@ -34,11 +34,12 @@ def test_the_shards_make_up_the_weights_of_plain_torch(stored, tmp_path):
 @pytest.mark.long_after_first
 @pytest.mark.processes
 @pytest.mark.usefixtures("loopback", "quick_processes")
+@pytest.mark.parametrize("ranks", [2, 3])
 @each_stored("sharded_folder.tar.xz")
-def test_a_replica_makes_only_the_remaining_updates_and_ends_as_plain_torch(stored, tmp_path):
+def test_a_replica_makes_only_the_remaining_updates_and_ends_as_plain_torch(stored, tmp_path, ranks):
     unpack(stored, tmp_path)
     total = UPDATES + 3
-    line = ["run", "--sharded", "--ranks=2", "--restarts=0", sharded_job.__file__, str(total)]
+    line = ["run", "--sharded", f"--ranks={ranks}", "--restarts=0", sharded_job.__file__, str(total)]
     done = subprocess.run([sys.executable, "-m", "coxless", *line], cwd=tmp_path, capture_output=True, timeout=280)
     assert done.returncode == 0, (done.stdout + done.stderr).decode()
     final = torch.load(tmp_path / "final.pt")

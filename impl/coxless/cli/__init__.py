@@ -22,7 +22,7 @@ from typing import Any
 import click
 
 from coxless.cli import grouped_help, help_pages
-from coxless.cli.checkpoints_command import checkpoints
+from coxless.cli.checkpoints_command import checkpoints, export
 from coxless.cli.run_command import run
 from coxless.cli.store_commands import serve, status
 from coxless.errors import CoxlessError
@@ -39,7 +39,8 @@ _USES = {
         "run": "Run a script as several ranks, and restart the ranks that fail.",
         "status": "Show what a job's ranks are doing, and whom they wait for.",
         "doctor": "Check that this cluster can run a job, and say what to fix.",
-        "checkpoints": "List and verify the checkpoints of a job with savepoints.",
+        "checkpoints": "List and verify the checkpoints in a folder.",
+        "export": "Export a checkpoint as safetensors, or for other tools.",
         "serve": "Run a store server until Ctrl-C or SIGTERM.",
     },
     "Run property tests": {
@@ -202,5 +203,5 @@ def main() -> None:
     """
 
 
-for _command in (run, serve, status, checkpoints):
+for _command in (run, serve, status, checkpoints, export):
     main.add_command(_command)

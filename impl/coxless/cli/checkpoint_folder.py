@@ -51,6 +51,18 @@ def hint_about(folder: Path) -> str | None:
     )
 
 
+def is_of_data_parallel(folder: Path | Url) -> bool:
+    """Whether a folder is seen to have checkpoints of `DataParallel`, and none of savepoints."""
+    from coxless.storage.files import names_in
+
+    look = Attempt(lambda: {name.partition("-")[0] for name in names_in(folder)})
+    with suppress(OSError):
+        return (
+            look.ended(10 * _LIMIT) and bool(look.result() & {"position", "shard"}) and "savepoint" not in look.result()
+        )
+    return False
+
+
 def _meant_for(folder: Path) -> Path | None:
     with suppress(OSError):  # whoever writes the checkpoints reports it
         if not _has_checkpoints(folder):

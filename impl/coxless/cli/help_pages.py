@@ -13,10 +13,10 @@ _MACHINES = {
 }
 _GROUPS = {
     "run": {
-        "For any job": "--ranks --restarts --checkpoint --allow-delayed-writes --module --no-python",
+        "For any job": "--ranks --restarts --checkpoint --resume-from --allow-delayed-writes --module --no-python",
         "On the protocol (coxless.join, DataParallel)": "--min-ranks --heartbeat-timeout --heartbeat-interval "
         "--join-timeout --advance-timeout --sharded",
-        "With savepoints (an existing script)": "--savepoints --savepoint-every --drill --state --exact --resume-from "
+        "With savepoints (an existing script)": "--savepoints --savepoint-every --drill --state --exact "
         "--reset --checkpoint-interval --checkpoint-keep --checkpoint-keep-every --setup-timeout",
         "Hangs, restarts and stops": "--stall-timeout --collective-timeout --rejoin-timeout --restart-window --backoff "
         "--standby --no-standby --standby-import --standby-exclude --grace",

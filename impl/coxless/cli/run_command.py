@@ -13,6 +13,7 @@ import traceback
 import warnings
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -21,12 +22,12 @@ import click
 
 from coxless._internal.garbage import no_garbage_collection
 from coxless._internal.patching import replaced
-from coxless.cli.checkpoint_folder import hint_about, refuse_unfit
+from coxless.cli.checkpoint_folder import hint_about, is_of_data_parallel, refuse_unfit
 from coxless.cli.launch_commands import no_such_script
 from coxless.cli.log import Log, drop_unwritable_output
 from coxless.cli.parameters import VariableOption, as_time
 from coxless.cli.placement_options import placed, placement_options
-from coxless.cli.script_source import has_savepoints, keeps_savepoints, uses_coxless
+from coxless.cli.script_source import has_savepoints, keeps_savepoints, trains_on_a_crew, uses_coxless
 from coxless.errors import CoxlessError
 from coxless.launcher.affinity import numa_variables
 from coxless.protocol.text import printable
@@ -171,7 +172,7 @@ Exit code:
 @click.option(
     "--resume-from",
     metavar="STEP[:LABEL]",
-    help="Roll back to this checkpoint of a job with savepoints, and keep the later ones. Each value is applied once, "
+    help="Roll back to this checkpoint, and keep the later ones. Each value is applied once, "
     "so the same command can be requeued. A new LABEL rolls back again.",
 )
 @click.option(
@@ -334,6 +335,8 @@ def run(
 
             if savepoints or (not no_python and keeps_savepoints(script, module=module, folders=_path())):
                 chosen["COXLESS_USES_SAVEPOINTS"] = "1"
+            is_on_a_crew = partial(trains_on_a_crew, script, module=module, folders=_path())
+            chosen |= _for_a_rollback(chosen, lambda: as_host or (not no_python and is_on_a_crew()))
             warm = supervisor.Standby(standby_import, standby_exclude, automatic=not standby) if is_warm else None
             environment: dict[str, str] = {}
             if metrics_port is not None:
@@ -410,6 +413,18 @@ def _variables(settings: dict[str, str | None], world_size: int, log: Log) -> di
     if isinstance(folder, Path) and (hint := hint_about(folder)):
         log.say(hint)
     return flags | {config.CHECKPOINT: str(folder) if isinstance(folder, Path) else folder.with_credentials()}
+
+
+def _for_a_rollback(chosen: dict[str, str], is_on_a_crew: Callable[[], bool]) -> dict[str, str]:
+    """Declare savepoints for a rollback, which precedes the first start. `DataParallel` rolls back by itself."""
+    from coxless.runtime.config import Settings
+
+    settings = Settings({**os.environ, **chosen})
+    if not (request := settings.resume_from()) or is_on_a_crew():
+        return {}
+    if (folder := settings.checkpoint()) is None:
+        raise click.UsageError(f"--resume-from {request} needs the folder of that checkpoint: give --checkpoint")
+    return {} if is_of_data_parallel(folder) else {"COXLESS_USES_SAVEPOINTS": "1"}
 
 
 def _watched_children(flag: str = "") -> contextlib.AbstractContextManager[dict[str, str]]:

@@ -33,6 +33,14 @@ def has_savepoints(script: str, *, module: bool, folders: Sequence[Path] = ()) -
     return any(map(_SAVING.match, names)) and not any(name.startswith("coxless.hosts") for name in names)
 
 
+def trains_on_a_crew(script: str, *, module: bool, folders: Sequence[Path] = ()) -> bool:
+    """Whether it names `coxless.training` or a Trainer on a crew, and nothing of savepoints."""
+    names = _names(script, module, folders)
+    return any(name.startswith("coxless.training") or ".Crew" in name for name in names) and not any(
+        map(_SAVING.match, names)
+    )
+
+
 def uses_coxless(script: str, *, module: bool, folders: Sequence[Path] = ()) -> bool:
     """As `keeps_savepoints`, with any front end."""
     return bool(_names(script, module, folders))

@@ -521,7 +521,7 @@ class Supervisor:
 
     @property
     def _declares_savepoints(self) -> bool:
-        return USES_SAVEPOINTS in self._environment or bool(self._settings.resume_from())
+        return USES_SAVEPOINTS in self._environment
 
     @property
     def _own_failover(self) -> Failover | None:

@@ -313,14 +313,13 @@ class Settings:
         """
         if (text := self._text(RESUME_FROM)) is None:
             return ""
-        form = r"(?:0*(\d{1,15})|(savepoint-\d{9,15}(?:/\d{1,20}-[0-9a-f]{13})?)/?)(:[\w.-]{1,40})?"
+        name = r"savepoint-\d{9,15}(?:/\d{1,20}-[0-9a-f]{13})?|(?:set-aside-\d{1,9}-)?position-\d{9,15}"
+        form = rf"(?:0*(\d{{1,15}})|({name})(?:/|\.pt)?)(:[\w.-]{{1,40}})?"
         if (found := re.fullmatch(form, text, re.ASCII)) is None:
             raise ValueError(
                 f"{self._said(RESUME_FROM)} is not allowed: give a step or a name that 'coxless checkpoints' lists, "
                 "such as 1200, or with a label 1200:again"
             )
-        if self.checkpoint() is None:
-            raise ValueError(f"{self._said(RESUME_FROM)} needs the folder of that checkpoint: give --checkpoint")
         return "".join(found.groups(""))
 
     def reset(self) -> list[str]:

@@ -24,6 +24,8 @@ _NO_RENAME = {errno.ENOSYS, errno.EOPNOTSUPP, errno.EPERM, errno.EXDEV, errno.EI
 PIECE_BYTES = 4 << 20
 _LARGEST_METADATA = 256 << 20
 """Bytes. The record of a part with a million tensors fits."""
+PARTIAL = ".partial-"
+"""The prefix of a file that is being written. A random part follows, and then the name that it is to have."""
 _STAGED = re.compile(r"\.new-(\d{1,9})-[0-9a-f]{8}$")
 
 
@@ -79,8 +81,9 @@ class Files(ExitStack):
                 for folder in reversed(path.parents[: name.count("/") + 1]):  # no higher: its disk may be unmounted
                     folder.mkdir(exist_ok=True)
                     self._folders.add(folder)
-            writing = path.writing(self._window) if isinstance(path, Url) else _writing(path, self._shared)
-            self._outputs[name] = Output(opened.enter_context(writing), self.progress), opened
+            before_naming = (lambda: None) if self._shared else None
+            file = path.writing(self._window) if isinstance(path, Url) else writing(path, before_naming)
+            self._outputs[name] = Output(opened.enter_context(file), self.progress), opened
         return self._outputs[name][0]
 
     def sync(self) -> dict[str, Checksum]:
@@ -124,7 +127,7 @@ def overwrite(folder: Place, name: str, text: bytes, *, in_place_if_full: bool =
     leftovers = _staged_copies(name, names_in(folder))
     staged = folder / f"{name}.new-{max(leftovers.values(), default=0) + 1}-{os.urandom(4).hex()}"
     try:
-        with _writing(staged, False) as file:
+        with writing(staged) as file:
             file.write(text)
     except OSError as error:
         if not (in_place_if_full and error.errno in FULL and (folder / name).exists()):
@@ -250,6 +253,35 @@ def remove(path: Place) -> None:
             path.rmdir()
 
 
+def try_rename(folder: Path) -> str | None:
+    """Rename a new, small file. Return why the file system refuses that in general, if it does. Raises OSError."""
+    trial, renamed = (folder / f"{PARTIAL}{os.urandom(4).hex()}-trial" for _ in range(2))
+    try:
+        trial.write_bytes(b"trial")
+        try:
+            trial.replace(renamed)
+        except OSError as error:
+            if error.errno not in _NO_RENAME:
+                raise
+            return error.strerror or str(error)
+    finally:
+        for each in (trial, renamed):
+            with suppress(OSError):
+                each.unlink()
+    return None
+
+
+def move(source: Place, target: Place) -> None:
+    """Rename a file within its folder. An object is copied piece by piece, so that the copy shows its progress."""
+    if isinstance(source, Path) and isinstance(target, Path):
+        _move(source, target)
+        disks.sync_folder(target.parent)
+    elif isinstance(source, Url) and isinstance(target, Url) and (size := source.size()) is not None:
+        with target.writing() as file:
+            file.writelines(source.pieces(0, size))
+        source.delete()
+
+
 def _entries(folder: Path) -> dict[str, int | None]:
     """The sizes by name, and None for a folder."""
     sizes = {}
@@ -261,8 +293,12 @@ def _entries(folder: Path) -> dict[str, int | None]:
 
 
 @contextmanager
-def _writing(path: Path, atomic: bool) -> Iterator[IO[bytes]]:
-    target = path.with_name(f".partial-{os.urandom(4).hex()}") if atomic else path
+def writing(path: Path, before_naming: Callable[[], None] | None = None) -> Iterator[IO[bytes]]:
+    """Open a new file, which is flushed after the block, or deleted after an error.
+
+    With `before_naming` it appears atomically where that is possible, after that call has returned.
+    """
+    target = path.with_name(f"{PARTIAL}{os.urandom(4).hex()}-{path.name}") if before_naming else path
     file = target.open("xb")
     try:
         yield file
@@ -270,7 +306,9 @@ def _writing(path: Path, atomic: bool) -> Iterator[IO[bytes]]:
         flush(file.fileno(), size := file.tell())
         file.close()
         disks.confirm_size(target, size)
-        if atomic:
+        if before_naming:
+            before_naming()
+            activity.moved(size)  # over an object store a rename is a copy
             _move(target, path)
         activity.moved()
     except BaseException:

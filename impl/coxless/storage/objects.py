@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, cast
@@ -164,6 +165,10 @@ class Url:
     def version(self) -> str:
         """Return a text that changes when the file is replaced: a hash of its ETag, time and size."""
         return self._find(lambda fs, path: str(fs.ukey(path)))
+
+    def modified(self) -> datetime:
+        """When the file was written."""
+        return self._find(lambda fs, path: cast("datetime", fs.modified(path)))
 
     def write_bytes(self, data: bytes) -> None:
         """Make or replace the file."""

@@ -1,4 +1,4 @@
-"""The folder name and the manifest by which any job recognizes the checkpoint of a savepoint."""
+"""The names that both ways to train know: those of a savepoint's checkpoint, and the folder of frozen weights."""
 
 import json
 import re
@@ -9,6 +9,9 @@ import xxhash
 
 STEP = re.compile(r"savepoint-(\d{9,})")
 MANIFEST = "manifest.json"
+FROZEN = "frozen"
+SMALLEST_BASE = 32 << 20
+"""Bytes. Frozen weights of at least this size are stored once."""
 
 
 def folder_of_step(step: int) -> str:

@@ -21,16 +21,6 @@ from coxless.storage.recognition import MANIFEST, STEP, folder_of_step, step_in_
 _IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/.*)?")
 
 
-def prepare(folder: Place) -> None:
-    """Create the folder if need be, and check all requirements. Raises OSError or CheckpointError."""
-    if isinstance(folder, Path) and folder.is_file():
-        raise NotADirectoryError("this is a file")
-    refuse_single_checkpoint(folder)
-    if isinstance(folder, Path):
-        disks.make_folder(folder)
-    probe(folder)
-
-
 def probe(folder: Place) -> None:
     """Create, list, replace, read and delete a small file. Raises OSError, which names the operation that fails."""
     name = files.new_probe_name()

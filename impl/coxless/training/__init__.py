@@ -61,8 +61,8 @@ from coxless.training.group.epoch_group import EpochGroup, open_group
 from coxless.training.group.gradients import average_gradients
 from coxless.training.group.pending_work import Background
 from coxless.training.reports import Reported
+from coxless.training.restart.export import whole_weights
 from coxless.training.sharded.clipping import clip_grad_norm_
-from coxless.training.sharded.export import whole_weights
 from coxless.training.state.transfer import broadcast_state
 from coxless.training.trainer import DataParallel, Step
 

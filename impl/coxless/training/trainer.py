@@ -208,6 +208,8 @@ class DataParallel:
             {"bucket_bytes": bucket_bytes, "reduce_dtype": reduce_dtype, "compare_every": compare_every},
         )
         timeout, folder = duration_from_env(COLLECTIVE_TIMEOUT, timeout), Settings().checkpoint() or checkpoint
+        if folder is None and (request := Settings().resume_from()):
+            raise ValueError(f"--resume-from {request} needs the folder of that checkpoint: give --checkpoint")
         backend, seconds = default_backend(whole) if backend is None else backend, timeout.total_seconds()
         monitor_of = partial(Monitor, gloo=backend == "gloo", timeout=seconds, max_attempts=max_attempts)
         replica: Replica

@@ -6,8 +6,8 @@ from uuid import uuid4
 
 import pytest
 
+from coxless.storage import renewal
 from coxless.training.driver import storage
-from coxless.training.restart import lease
 
 
 @pytest.fixture(autouse=True)
@@ -23,5 +23,5 @@ def end_of_the_process(tmp_path_factory, monkeypatch):
     yield
     signal.signal(signal.SIGTERM, handler)
     for thread in threading.enumerate():
-        if thread.name == lease.THREAD and (run := getattr(thread, "_target", None)):
+        if thread.name == renewal.THREAD and (run := getattr(thread, "_target", None)):
             run.__self__.close()

@@ -121,7 +121,7 @@ class _Checkpoints(Checkpoints):
         disk = self.disk
         disk.on_write()
         disk.takes_time()
-        folder, position = Path(str(self.folder)), state["position"]
+        folder, position = Path(str(self.path)), state["position"]
         is_shared = folder.is_relative_to(disk.folder)  # and not a supervisor's rescue folder
         if is_shared:
             disk.waits_while_it_hangs(position)

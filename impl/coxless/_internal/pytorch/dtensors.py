@@ -1,5 +1,6 @@
 """DTensors, without the import of their package, which takes a second."""
 
+import math
 import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypeGuard
@@ -46,5 +47,25 @@ def with_local(like: Any, shard: Tensor) -> Any:
 
 
 def offsets_of(tensor: Any) -> list[int]:
-    """Where this rank's shard of a DTensor begins in the whole tensor, in each dimension."""
+    """Where torch says that this rank's shard of a DTensor begins. Stored descriptions have it; see `start_of`."""
     return list(tensor.__create_chunk_list__()[0].offsets)
+
+
+def start_of(tensor: Any) -> list[int] | None:
+    """Where this rank's shard of a DTensor begins in the whole tensor; None if it is not one box of that.
+
+    FSDP2 divides what tensor parallelism has left it. With uneven shards, torch computes other offsets for that.
+    """
+    mesh, box = tensor.device_mesh, [*map(range, tensor.shape)]
+    placed = zip(tensor.placements, mesh.shape, mesh.get_coordinate(), strict=True)
+    cuts = [
+        (each.dim, int(getattr(each, "split_factor", 1)), parts, part)
+        for each, parts, part in placed
+        if hasattr(each, "dim")
+    ]
+    for at, (dim, factor, parts, part) in sorted(enumerate(cuts), key=lambda each: each[1][1]):
+        if factor not in (1, math.prod(later[2] for later in cuts[at + 1 :] if later[0] == dim)):
+            return None
+        size = -(-len(box[dim]) // parts)
+        box[dim] = box[dim][part * size : (part + 1) * size]
+    return [each.start for each in box] if [*map(len, box)] == [*local(tensor).shape] else None

@@ -4,7 +4,7 @@ import hashlib
 import json
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, cast
 
 import torch
@@ -137,23 +137,23 @@ def _build(left: Iterator[Tensor], node: Any) -> Any:
     raise no_state(node)
 
 
-def digest_of(tree: object) -> str:
+def digest_of(tree: object, hashes: Iterable[str] | None = None) -> str:
     """Returns the SHA-256 of all that a tree holds.
 
     It does not depend on the device of a tensor, on the order of the entries of a dictionary, or on whether that
     is frozen. A subclass has the digest of its `tree_of`.
 
-    Raises TypeError, as `pack`.
+    `hashes` stand in for those of the tensors, in the order of `pack`. Raises TypeError, as `pack`.
     """
     shape, tensors = pack(tree)
-    hashes = iter([hashlib.sha256(memory_of(tensor)).hexdigest() for tensor in tensors])
+    left = iter([hashlib.sha256(memory_of(tensor)).hexdigest() for tensor in tensors] if hashes is None else hashes)
 
     def canonical(node: Any) -> Any:
         match node:
             case list():
                 return [canonical(item) for item in node]
             case {"tensor": what}:
-                return {"tensor": [*what, next(hashes)]}
+                return {"tensor": [*what, next(left)]}
             case {"tuple": items}:
                 return {"tuple": [canonical(item) for item in items]}
             case dict():

@@ -12,6 +12,7 @@ from coxless.errors import CheckpointError
 from coxless.runtime.config import Settings
 from coxless.storage import mounts, requirements
 from coxless.storage.disks import CACHED
+from coxless.storage.folder import CheckpointFolder
 from coxless.storage.objects import Url, locate
 from coxless.stores.blocking_calls import Attempt
 from coxless.training.restart.folder_check import check_folder
@@ -75,7 +76,7 @@ class Folder:
             self._made = [folder for folder in (self.path, *self.path.parents) if not os.path.lexists(folder)]
         try:
             of_mount = mounts.check(self.path, allow_delayed_writes=Settings().allow_delayed_writes())
-            requirements.prepare(self.path)
+            CheckpointFolder(self.path).prepare()
         except OSError as error:
             return [Finding(Level.FAILED, str(requirements.refusal(self.path, error)))]
         except (CheckpointError, ValueError) as error:

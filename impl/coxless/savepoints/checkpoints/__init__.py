@@ -1,12 +1,11 @@
 """Checkpoints: savepoints that the machines write together to a folder or bucket. See docs/reference/formats.md.
 
 folder.py       which checkpoint is resumed, and when one is committed. Start here
-retention.py    which checkpoints are kept
-pruning.py      deletes those that are not kept
+pruning.py      deletes the checkpoints that are not kept
 rollbacks.py    which checkpoints a rollback has set aside
 parts.py        writing a part, and the weights and the manifest that commit a checkpoint
 bases.py        the frozen weights, which the checkpoints share
-listing.py      what `coxless checkpoints` shows
+listing.py      what `coxless checkpoints` shows, and export.py what `coxless export` writes
 catalogue.py    the names of the files, and what a listing says about each checkpoint
 manifest.py     the files, written last, that mark a part and a checkpoint as complete
 stored_slots.py reads and verifies slots in pieces

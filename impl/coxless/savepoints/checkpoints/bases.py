@@ -34,10 +34,10 @@ from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import BASE, Base, Reader
 from coxless.storage import files
 from coxless.storage.files import Checksum, Files, Place
+from coxless.storage.recognition import FROZEN as FROZEN
 
 logger = logging.getLogger(__name__)
 
-FROZEN = "frozen"
 _FILE = re.compile(r"([0-9a-f]{32})\.(distcp|json|damaged)")
 
 
@@ -184,13 +184,6 @@ class StoredBases:
         for name in doomed:
             files.remove(self.root / FROZEN / name)
         return bool(doomed)
-
-    def remove_debris(self) -> None:
-        """Delete what killed writers have left. No machine may be writing."""
-        with suppress(OSError):
-            for name in files.sizes_in(self.root / FROZEN):
-                if name.startswith(".partial-"):
-                    files.remove(self.root / FROZEN / name)
 
 
 class SlotWithBase(StoredSlot):

@@ -23,20 +23,21 @@ from pathlib import Path
 from typing import NamedTuple
 
 from coxless.errors import CheckpointError, CorruptStateError
-from coxless.savepoints.checkpoints import catalogue, legacy, rollbacks, stored_slots
+from coxless.savepoints.checkpoints import catalogue, legacy, stored_slots
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
 from coxless.savepoints.checkpoints.catalogue import Found, Step, folder_of, ranks_of, slots_of, step_of
 from coxless.savepoints.checkpoints.manifest import Manifest, Saved
 from coxless.savepoints.checkpoints.parts import PartWriter
 from coxless.savepoints.checkpoints.pruning import Pruner
-from coxless.savepoints.checkpoints.retention import KEEP, Retention
+from coxless.savepoints.checkpoints.rollbacks import chosen, step_in, to_checkpoint, to_own_file
 from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.images import File
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.progress import expect
 from coxless.savepoints.slots import Base, Reader
-from coxless.storage import disks, files, mounts, requirements
+from coxless.storage import disks, files, requirements, rollbacks
 from coxless.storage.files import Place
+from coxless.storage.folder import CheckpointFolder
 from coxless.storage.ownership import OWNER, Owner, read_owner, write_owner
 from coxless.storage.recognition import MANIFEST, STEP
 
@@ -63,18 +64,15 @@ def unreadable(path: Place, error: OSError) -> str:
     )
 
 
-class Folder:
-    """The checkpoints of one job, as one machine sees them. Its methods block for as long as the storage does."""
+class Folder(CheckpointFolder):
+    """The checkpoints of one job with savepoints, as one machine sees them."""
 
     def __init__(self, place: Place, run_id: str) -> None:
-        """Nothing is read or written yet."""
-        self.path = place
+        super().__init__(place)
         self.job = os.urandom(8).hex()
         """Set it to the same on all machines. The run id does not do: a job that is submitted again has the same."""
         self.crew = ""
         """See `Owner.crew`."""
-        self.allow_delayed_writes = False
-        """Whether a mount that uploads late gets a warning in place of a refusal."""
         self.acquire: Callable[[Callable[[], None]], None] = lambda progress: None
         """Called before the folder is taken over. It raises CheckpointError if that is not allowed."""
         self.fence: Callable[[], None] = lambda: None
@@ -82,20 +80,14 @@ class Folder:
         self.entropy: Entropy = ()
         """The job's, which each checkpoint records, as it does `faults`."""
         self.faults = FaultHistory()
-        self.keep = KEEP
-        """See `Retention`, also for `keep_every`."""
-        self.keep_every: int | None = None
-        self.drifted_at: int | None = None
-        """The step from which the replicas differ. The last checkpoint before it is not pruned."""
         self.released = False
         """Whether elastic functions of an earlier release have left checkpoints, to be resumed if no other is."""
         self.incomplete: dict[Saved, list[range]] = {}
         """The checkpoints that `take` has passed over for lack of parts, each with those that it has."""
         self._run_id = run_id
-        self._warned: set[str] = set()
         self._bases = StoredBases(place)
-        self._writer = PartWriter(self._bases, self._check_before_publishing, self._warn)
-        self._pruner = Pruner(self._bases, self._steps, self._warn)
+        self._writer = PartWriter(self, self._bases)
+        self._pruner = Pruner(self, self._bases, self._steps)
 
     def take(
         self, passed_over: Mapping[str, str] = {}, progress: Callable[[], None] = lambda: None, resume_from: str = ""
@@ -117,15 +109,15 @@ class Folder:
             except CheckpointError:
                 known = None
             if known is None:
-                self._check_mount()
-                requirements.prepare(self.path)
+                self.warn(self.check_mount())
+                self.prepare()
                 self.acquire(progress)
             damaged, names = set(known or ()), files.names_in(self.path)
             self.released = legacy.has_elastic(self.path)
             if not any(map(STEP.fullmatch, names)) and not self.released:
                 legacy.refuse_others(self.path)
                 if known is None and OWNER in names:
-                    self._warn(f"there is no checkpoint to resume: an earlier job has left none in {self.path}")
+                    self.warn(f"there is no checkpoint to resume: an earlier job has left none in {self.path}")
             for name in passed_over:
                 for found in Step(self.path, name.partition("/")[0], damaged).checked().found.values():
                     if found.name == name and not found.lacks_base:
@@ -144,37 +136,28 @@ class Folder:
             raise requirements.refusal(self.path, error) from error
         return newest
 
-    def _check_mount(self) -> None:
-        if warning := mounts.check(self.path, allow_delayed_writes=self.allow_delayed_writes):
-            self._warn(warning)
-
     def _roll_back(self, request: str, steps: list[Step], progress: Callable[[], None]) -> None:
         history, found = rollbacks.read(self.path), [each for step in steps for each in step.found.values()]
         before = rollbacks.latest(history)
         for step in steps:
-            if step.step >= rollbacks.step_in(request):  # it is chosen, or has to be set aside
+            if step.step >= step_in(request):  # it is chosen, or has to be set aside
                 step.checked()
         try:
             if (before.request, before.job) == (request, self.job):
                 if not any(each.name == before.target and each.manifest for each in found):
-                    self._record(history[:-1])  # reading it has shown the damage
+                    self.record(history[:-1])  # reading it has shown the damage
                     raise ValueError("that checkpoint is damaged")
             elif any(each.request == request for each in history):
-                self._warn(
-                    f"--resume-from {request} was applied by an earlier launch, so the job goes on from its newest "
-                    f"checkpoint. To roll back again, add a new label: {request.partition(':')[0]}:{len(history) + 1}"
-                )
+                self.warn(rollbacks.repetition(request, history))
             else:
                 for each in found:
-                    if each.saved.step == rollbacks.step_in(request) and each.is_uncommitted:
+                    if each.saved.step == step_in(request) and each.is_uncommitted:
                         self._commit_if_whole(each, progress)
-                target = rollbacks.chosen(request, found, before)
-                self._record([*history, rollbacks.to_checkpoint(request, self.job, target, found, before)])
-                self._warn(f"rolling back to step {target.saved.step}. The later checkpoints stay, and are set aside")
+                target = chosen(request, found, before)
+                self.record([*history, to_checkpoint(request, self.job, target, found, before)])
+                self.warn(f"rolling back to step {target.saved.step}. The later checkpoints stay, and are set aside")
         except ValueError as error:
-            raise CheckpointError(
-                f"--resume-from {request} cannot be resumed from {self.path}: {error}. 'coxless checkpoints' lists them"
-            ) from None
+            raise rollbacks.refusal(request, self.path, error) from None
 
     def _commit_if_whole(self, found: Found, progress: Callable[[], None]) -> None:
         with suppress(ValueError, CorruptStateError):
@@ -184,11 +167,7 @@ class Folder:
         """Exempt the present checkpoints from pruning, since a Trainer rolls back. Raises as `write_parts` does."""
         history = rollbacks.read(self.path)
         found = [each for step in self._list() for each in step.checked().found.values() if each.manifest]
-        self._record([*history, rollbacks.to_own_file(request, self.job, found, rollbacks.latest(history))])
-
-    def _record(self, history: Sequence[rollbacks.Rollback]) -> None:
-        self._check_before_publishing()
-        rollbacks.write(self.path, history)
+        self.record([*history, to_own_file(request, self.job, found, rollbacks.latest(history))])
 
     def check_shared(self) -> None:
         """Verify that this machine sees, and can write to, the folder that another machine has acquired for the job.
@@ -207,7 +186,7 @@ class Folder:
                 return True
             return False
 
-        self._check_mount()
+        self.warn(self.check_mount())
         if not disks.poll(is_ours):
             raise CheckpointError(
                 f"{self.path} is not the same folder on all machines, or another job has taken it over. Mount a "
@@ -302,7 +281,7 @@ class Folder:
             OSError: The storage is full, or fails. The newest whole checkpoint is still there.
             CheckpointError: The folder is gone or belongs to another job, or a slot has changed.
         """
-        retention = Retention(self.keep, self.keep_every, self.drifted_at)
+        retention = self.retention
         try:
             with ExitStack() as holding:
                 holding.callback(released)
@@ -400,7 +379,8 @@ class Folder:
             raise owner.taken(self.path)
         return set(owner.damaged)
 
-    def _check_before_publishing(self) -> None:
+    def check_ownership(self) -> None:
+        """Raise CheckpointError unless the folder is this job's, and this machine is still in the job."""
         self._check_owner()
         self.fence()
 
@@ -442,7 +422,7 @@ class Folder:
                         raise ValueError(passed_over[found.name])
                     if manifest := found.manifest or self._writer.commit(found, {}, progress):
                         if step.damage and MANIFEST in step.sizes:
-                            self._warn(f"the checkpoint {step.path} is committed anew from its parts: {step.damage}")
+                            self.warn(f"the checkpoint {step.path} is committed anew from its parts: {step.damage}")
                         self._warn_of_weights(found, manifest)
                         parts = tuple(map(ranks_of, manifest.parts))
                         return Checkpoint(found.name, found.saved, parts, manifest.entropy, manifest.faults)
@@ -460,7 +440,7 @@ class Folder:
                     if found.flaw:
                         lack += f", since {found.flaw}"
                     damage.append(f"{step.path.name}: {lack}")
-                    self._warn(
+                    self.warn(
                         f"the checkpoint {step.path} is incomplete: {lack}. If the job resumes an earlier step "
                         "although other machines have saved the rest, stop it and copy their folders into this one. "
                         "A job that passes the checkpoint's step deletes it"
@@ -487,11 +467,11 @@ class Folder:
             )
         legacy.refuse_others(self.path)
         if steps:
-            self._warn(f"there is no checkpoint to resume: {steps[0].path} was never completed")
+            self.warn(f"there is no checkpoint to resume: {steps[0].path} was never completed")
         return None
 
     def _pass_over(self, step: Step, reason: str) -> str:
-        self._warn(
+        self.warn(
             f"the checkpoint {step.path} is damaged and passed over: {reason}. 'coxless checkpoints' lists what is left"
         )
         return f"{step.path.name}: {reason}"
@@ -500,18 +480,13 @@ class Folder:
         for step in older:
             reasons = [step.damage, *(each.damage for each in step.found.values())]
             if MANIFEST in step.sizes and (reason := next(filter(None, reasons), None)):  # else a prune was cut short
-                self._warn(
+                self.warn(
                     f"the older checkpoint {step.path} is damaged: {reason}. 'coxless checkpoints' lists what is left"
                 )
 
     def _warn_of_weights(self, found: Found, manifest: Manifest) -> None:
         if manifest.non_finite.nans:
-            self._warn(f"the checkpoint {found.location} has NaN weights. --resume-from chooses an earlier one")
+            self.warn(f"the checkpoint {found.location} has NaN weights. --resume-from chooses an earlier one")
         for name in manifest.weights:  # a user may have moved them away, and no rank reads them
             if found.step.size_of(name, manifest.files[name].size) != manifest.files[name].size:
-                self._warn(f"the weights {found.step.path / name} are missing or damaged. Resuming works")
-
-    def _warn(self, text: str) -> None:
-        if text not in self._warned:
-            self._warned.add(text)
-            logger.warning("%s", text)
+                self.warn(f"the weights {found.step.path / name} are missing or damaged. Resuming works")

@@ -2,47 +2,34 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from datetime import UTC, datetime
 from functools import cache, partial
 from pathlib import Path
-from typing import NamedTuple
 
 import xxhash
 
 from coxless.errors import CheckpointError
-from coxless.savepoints.checkpoints import rollbacks
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
 from coxless.savepoints.checkpoints.catalogue import Found, Step, cover, key_of, step_of
 from coxless.savepoints.entropy import Entropy
-from coxless.storage import files
+from coxless.storage import files, rollbacks
 from coxless.storage.files import Place
+from coxless.storage.listing import Entry, time_of
 from coxless.storage.ownership import read_owner
 from coxless.storage.recognition import MANIFEST, STEP
-
-
-class Entry(NamedTuple):
-    """One checkpoint, whole or not."""
-
-    step: int
-    name: str
-    time: datetime | None
-    size: int
-    integrity: str
-    notes: tuple[str, ...] = ()
 
 
 def entries(folder: Place, *, verify: bool) -> list[Entry]:
     """The checkpoints, the oldest first. verify: compare checksums, not only sizes. Raises OSError, CheckpointError."""
     state, listed, has_newest = rollbacks.latest(rollbacks.read(folder)), [], False
-    damage_of_base = cache(partial(_damage_of_base, StoredBases(folder)))
-    for step in _steps(folder):
+    of_base = cache(partial(damage_of_base, StoredBases(folder)))
+    for step in steps_in(folder):
         if step.error is not None:
             listed.append(Entry(step.step, step.path.name, None, sum(step.sizes.values()), f"unreadable: {step.error}"))
             has_newest = True  # a job resumes no earlier one
         if step.damage and not step.found:
             listed.append(Entry(step.step, step.path.name, None, sum(step.sizes.values()), f"damaged: {step.damage}"))
         for found in sorted(step.found.values(), key=lambda each: each.order, reverse=True):
-            integrity, resumable = _integrity(found, damage_of_base, verify=verify)
+            verdict, resumable = integrity(found, of_base, verify=verify)
             notes = (
                 ["set aside"]
                 if found.name in state.set_aside
@@ -56,26 +43,29 @@ def entries(folder: Place, *, verify: bool) -> list[Entry]:
                 notes.append(f"needs {sum(found.manifest.bases.values()) / 2**20:.0f} MiB in {FROZEN}/")
             names = found.manifest.files if found.manifest else [n for n in step.sizes if key_of(found.saved) in n]
             size = sum(step.sizes.get(name, 0) for name in names)
-            listed.append(Entry(step.step, found.name, _time_of(found), size, integrity, tuple(notes)))
+            time = time_of(found.location / MANIFEST) if found.manifest else None
+            listed.append(Entry(step.step, found.name, time, size, verdict, tuple(notes)))
     return listed[::-1]
 
 
 def stored_entropy(folder: Place) -> Entropy:
     """The entropy of the newest checkpoint that has one, as far as the folder can be read."""
     with suppress(OSError, CheckpointError):
-        manifests = (found.manifest for step in _steps(folder) for found in step.checked().found.values())
+        manifests = (found.manifest for step in steps_in(folder) for found in step.checked().found.values())
         return next((each.entropy for each in manifests if each and each.entropy), ())
     return ()
 
 
-def _steps(folder: Place) -> Iterator[Step]:
+def steps_in(folder: Place) -> Iterator[Step]:
+    """The steps that have a folder, the newest first."""
     names, damaged = sorted(filter(STEP.fullmatch, files.names_in(folder)), key=step_of, reverse=True), set()
     with suppress(FileNotFoundError):
         damaged = set(read_owner(folder).damaged)
     return (Step(folder, name, damaged) for name in names)
 
 
-def _damage_of_base(bases: StoredBases, key: str) -> str | None:
+def damage_of_base(bases: StoredBases, key: str) -> str | None:
+    """What is wrong with the bytes of a base, if anything."""
     try:
         bases.verify(key)
     except (ValueError, FileNotFoundError) as error:  # a running job may have pruned it
@@ -83,7 +73,7 @@ def _damage_of_base(bases: StoredBases, key: str) -> str | None:
     return None
 
 
-def _integrity(found: Found, damage_of_base: Callable[[str], str | None], *, verify: bool) -> tuple[str, bool]:
+def integrity(found: Found, damage_of_base: Callable[[str], str | None], *, verify: bool) -> tuple[str, bool]:
     """The verdict, and whether a job can resume the checkpoint."""
     step, manifest = found.step, found.manifest
     if manifest is None:
@@ -111,14 +101,3 @@ def _hash_of(path: Place) -> str:
         while piece := file.read(files.PIECE_BYTES):
             digest.update(piece)
     return digest.hexdigest()
-
-
-def _time_of(found: Found) -> datetime | None:
-    path = found.location / MANIFEST
-    with suppress(OSError):  # not every file system tells it
-        if found.manifest and isinstance(path, Path):
-            return datetime.fromtimestamp(path.stat().st_mtime, UTC)
-        if found.manifest and not isinstance(path, Path):
-            modified: datetime = path._find(lambda fs, name: fs.modified(name))
-            return modified
-    return None

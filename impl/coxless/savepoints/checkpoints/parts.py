@@ -6,7 +6,7 @@ from contextlib import ExitStack, suppress
 import xxhash
 
 from coxless.errors import CorruptStateError
-from coxless.savepoints.checkpoints import rollbacks, stored_slots
+from coxless.savepoints.checkpoints import stored_slots
 from coxless.savepoints.checkpoints.bases import SlotWithBase, StoredBases
 from coxless.savepoints.checkpoints.catalogue import CLAIM, RECORD, Found, cover, folder_of, key_of, ranks_of, slots_of
 from coxless.savepoints.checkpoints.manifest import Manifest, Saved, Surveyed
@@ -15,19 +15,17 @@ from coxless.savepoints.entropy import Entropy
 from coxless.savepoints.interval import FaultHistory
 from coxless.savepoints.progress import count, expect
 from coxless.savepoints.slots import Base, Reader
-from coxless.storage import files
+from coxless.storage import files, rollbacks
 from coxless.storage.files import Files
+from coxless.storage.folder import CheckpointFolder
 from coxless.storage.recognition import MANIFEST
 
 
 class PartWriter:
     """Writes into one job's folder. Its methods raise OSError, ValueError or CorruptStateError."""
 
-    def __init__(
-        self, bases: StoredBases, check_before_publishing: Callable[[], None], warn: Callable[[str], None]
-    ) -> None:
-        self._path, self._bases = bases.root, bases
-        self._check_before_publishing, self._warn = check_before_publishing, warn
+    def __init__(self, folder: CheckpointFolder, bases: StoredBases) -> None:
+        self._folder, self._path, self._bases = folder, folder.path, bases
         self._scanned: dict[tuple[Base, str], Surveyed] = {}
 
     def write(
@@ -62,7 +60,7 @@ class PartWriter:
             for record, output in zip(records, outputs, strict=True):
                 record.files.update(output.sync())
             progress()
-            self._check_before_publishing()
+            self._folder.check_ownership()
         for record in records:  # an error deletes nothing from here on: another machine may have seen the record
             files.put(self._path / folder_of(saved), f"{record.parts[0]}/{RECORD}", record.encoded())
 
@@ -114,11 +112,11 @@ class PartWriter:
             weights = Weights(slots, tensors, held.keys(), output, self._bases)
             weights.write(found.home, key_of(saved), ranks_of(parts[0]))
             _verify(saved, held)
-            self._check_before_publishing()
+            self._folder.check_ownership()
             written = output.sync()
         for key, reason in weights.left_out.items():
-            self._warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
-        self._check_before_publishing()
+            self._folder.warn(f"the weights in the checkpoints lack {key!r}: {reason}. Resuming works")
+        self._folder.check_ownership()
         entropy = max(records[part].entropy for part in parts)
         faults = max(records[part].faults for part in parts)  # a new machine has seen fewer
         found.manifest = Manifest(saved, counts, parts, checksums | written, [], [], entropy, bases, faults)

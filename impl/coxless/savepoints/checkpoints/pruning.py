@@ -9,15 +9,15 @@ import operator
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.bases import FROZEN, StoredBases
 from coxless.savepoints.checkpoints.catalogue import PERMANENT, Found, Step
 from coxless.savepoints.checkpoints.manifest import Saved
-from coxless.savepoints.checkpoints.retention import Retention, least_diverged
 from coxless.storage import files
+from coxless.storage.folder import CheckpointFolder
 from coxless.storage.recognition import STEP
+from coxless.storage.retention import Retention, least_diverged
 
 
 class Pruner:
@@ -25,12 +25,13 @@ class Pruner:
 
     def __init__(
         self,
+        folder: CheckpointFolder,
         bases: StoredBases,
         read_steps: Callable[[Sequence[str], Container[int]], Iterator[Step]],
-        warn: Callable[[str], None],
     ) -> None:
         """read_steps: reads the steps in a listing of the folder, the newest first, except for some."""
-        self._path, self._bases, self._read_steps, self._warn = bases.root, bases, read_steps, warn
+        self._path, self._warn, self._remove_unfinished = folder.path, folder.warn, folder.remove_unfinished
+        self._bases, self._read_steps = bases, read_steps
         self._permanent: set[int] = set()
         """Steps that a prune need not read again. There may be thousands."""
 
@@ -39,8 +40,8 @@ class Pruner:
         for step in steps:
             if not step.damage:
                 self._delete(step, lambda each: not (each.parts or each.manifest or each.damage), spare_foreign=True)
-        self._abort_uploads(lambda name: bool(STEP.match(name)) or name.startswith(f"{FROZEN}/"))
-        self._bases.remove_debris()
+        with suppress(OSError):
+            self._remove_unfinished(lambda name: bool(STEP.match(name)) or name.startswith(f"{FROZEN}/"), [FROZEN])
 
     def prune(self, written: Found, retention: Retention, commit: Callable[[Found], None]) -> None:
         """Delete earlier checkpoints. Later ones are being written, or are damaged and stay until the job is there."""
@@ -55,7 +56,7 @@ class Pruner:
         whole = [each.manifest for each in found if each.manifest]
         if not whole or whole[0].saved != written.saved:  # a later one has replaced it
             return
-        if (finite := least_diverged(whole)) != written.saved:
+        if (finite := least_diverged((each.saved, each.non_finite) for each in whole)) != written.saved:
             location = next(each.location for each in found if each.saved == finite)
             self._warn(
                 f"the weights of step {written.saved.step} have NaN or infinity, so {location} is kept. "
@@ -65,12 +66,12 @@ class Pruner:
         for step in steps:
             if step.step in permanent and step.is_resumable:
                 self._mark_permanent(step, retention)
-        survivors = retention.survivors(whole, permanent)
+        survivors = {finite, *retention.survivors({each.saved: each.saved.step for each in whole}, permanent)}
         doomed = {each.saved for each in found} - survivors
         for step in steps:
             if step.is_resumable or step.step not in permanent:  # the weights of a damaged one may still be of use
                 self._delete(step, lambda each: each.saved in doomed or each.damage is not None)
-        self._abort_uploads(lambda name: bool((found := STEP.match(name)) and int(found[1]) < written.saved.step))
+        self._remove_unfinished(lambda name: bool((found := STEP.match(name)) and int(found[1]) < written.saved.step))
         self.prune_bases()
 
     def _mark_permanent(self, step: Step, retention: Retention) -> None:
@@ -103,7 +104,7 @@ class Pruner:
         candidates = [each for each in before if each.saved.step not in permanent]
         doomed = [each for each in candidates if not (each.manifest or each.is_uncommitted)]
         if not doomed and whole:
-            finite = least_diverged([each.manifest for each in whole if each.manifest])
+            finite = least_diverged((each.saved, each.manifest.non_finite) for each in whole if each.manifest)
             if doomed := [each for each in candidates if each.order < whole[0].order and each.saved != finite][:1]:
                 self._warn(
                     f"{self._path} is full, so its oldest checkpoints make room for new ones. The newest whole one "
@@ -124,11 +125,6 @@ class Pruner:
             return keys
 
         return self._bases.prune(unclaimed)
-
-    def _abort_uploads(self, abandoned: Callable[[str], bool]) -> None:
-        if not isinstance(self._path, Path):
-            with suppress(OSError):  # not every server can list them
-                self._path.abort_uploads(abandoned)
 
     def _delete(self, step: Step, doomed: Callable[[Found], bool], *, spare_foreign: bool = False) -> None:
         if step.error is not None:

@@ -41,7 +41,7 @@ from coxless.savepoints.checkpoints.bases import StoredBases, data_of
 from coxless.savepoints.checkpoints.manifest import NonFinite, Surveyed
 from coxless.savepoints.checkpoints.stored_slots import pieces, streamed
 from coxless.savepoints.shards import Block, blocks_of, is_first_replica, is_flat
-from coxless.savepoints.slots import BASE, Base, Reader
+from coxless.savepoints.slots import BASE, Base, Reader, Stored
 from coxless.savepoints.trainings import Record
 from coxless.storage.files import Files
 
@@ -58,7 +58,7 @@ _INFINITY: dict[str, np.unsignedinteger[Any]] = {
 """The bits of +inf. Without its sign, every NaN is greater."""
 
 
-class _Whole(NamedTuple):
+class Whole(NamedTuple):
     """A value of a `state_dict`: a plain tensor, or all of a DTensor."""
 
     dtype: str
@@ -142,6 +142,41 @@ def _places_in_bases(slots: Mapping[int, Reader], bases: StoredBases) -> dict[tu
     return places
 
 
+def _weights_in(slots: Mapping[int, Reader]) -> list[dict[str, Stored]]:
+    indexes = [slots[rank].index for rank in range(len(slots))]
+    return [{key: index.tensors[name] for key, name in index.weights.items()} for index in indexes]
+
+
+def states_of(slots: Mapping[int, Reader]) -> tuple[list[dict[str, Whole]], dict[str, str]]:
+    """Return each rank's `state_dict`, and the keys of the DTensors that cannot be merged, each with the reason."""
+    held, states, left_out = _weights_in(slots), [dict[str, Whole]() for _ in slots], {}
+    for rank, weights in enumerate(held):
+        for key, stored in weights.items():
+            if stored.dtensor is None:
+                origin = (0,) * len(stored.shape)
+                block = Block(stored, origin, origin, tuple(stored.shape))
+                states[rank][key] = Whole(stored.dtype, stored.shape, [block], rank)
+            elif key not in states[rank]:
+                mesh = np.ravel(stored.dtensor["mesh"]).tolist()
+                shards = {each: held[each][key] for each in mesh if key in held[each]}
+                try:
+                    blocks = blocks_of(stored.dtensor, shards)
+                except ValueError as error:  # no reason to lose the checkpoint: the rank files have it
+                    left_out[key] = str(error)
+                    continue
+                for each in shards:
+                    states[each][key] = Whole(stored.dtype, stored.dtensor["shape"], blocks, min(mesh))
+    return states, left_out
+
+
+def union_of(states: list[dict[str, Whole]]) -> dict[str, Whole]:
+    """Return the keys of all ranks, each with the value of the lowest rank that has it."""
+    union: dict[str, Whole] = {}
+    for key, whole in (pair for state in states for pair in state.items()):
+        union.setdefault(key, whole)
+    return union
+
+
 class Weights:
     """The `state_dict` of every rank of one savepoint."""
 
@@ -157,8 +192,6 @@ class Weights:
         self._slots, self._files = slots, files
         self._surveyed = {(each.owner, each.name): each for each in tensors}
         self._near = {each.digest: each for each in tensors if each.owner in near}
-        indexes = [slots[rank].index for rank in range(len(slots))]
-        self._stored = [{key: index.tensors[name] for key, name in index.weights.items()} for index in indexes]
         self._frozen = _places_in_bases(slots, bases) if _points_into_bases(slots) else {}
         self.left_out: dict[str, str] = {}
         """The keys of DTensors that `write` could not put together, each with the reason."""
@@ -171,44 +204,21 @@ class Weights:
             stem: The name of data files in them.
             first: The ranks of the first machine. `torch.load` needs all tensors at once, so it gets only theirs.
         """
-        states = self._states()
-        union: dict[str, _Whole] = {}
-        for state in states:
-            for key, whole in state.items():
-                union.setdefault(key, whole)
+        states, self.left_out = states_of(self._slots)
+        union = union_of(states)
         models = {"model": union} if union else {}
         for rank, state in enumerate(states):
             own = (key for key in state if state[key].rank == rank and key.rpartition(".")[2] not in _STATISTICS)
             if any(self._content(state[key]) != self._content(union[key]) for key in own):
                 models[f"model-rank{rank}"] = state
-        sharded = any(stored.dtensor for weights in self._stored for stored in weights.values())
+        sharded = any(stored.dtensor for weights in _weights_in(self._slots) for stored in weights.values())
         for name, state in models.items():
             if sharded or self._frozen or (state is union and any(whole.rank not in first for whole in union.values())):
                 self._write_sharded(home + name, stem, state)
             else:
                 self._write_plain(home + name, state)
 
-    def _states(self) -> list[dict[str, _Whole]]:
-        states: list[dict[str, _Whole]] = [{} for _ in self._slots]
-        for rank, weights in enumerate(self._stored):
-            for key, stored in weights.items():
-                if stored.dtensor is None:
-                    origin = (0,) * len(stored.shape)
-                    block = Block(stored, origin, origin, tuple(stored.shape))
-                    states[rank][key] = _Whole(stored.dtype, stored.shape, [block], rank)
-                elif key not in states[rank]:
-                    mesh = np.ravel(stored.dtensor["mesh"]).tolist()
-                    shards = {each: self._stored[each][key] for each in mesh if key in self._stored[each]}
-                    try:
-                        blocks = blocks_of(stored.dtensor, shards)
-                    except ValueError as error:  # no reason to lose the checkpoint: the rank files have it
-                        self.left_out[key] = str(error)
-                        continue
-                    for each in shards:
-                        states[each][key] = _Whole(stored.dtype, stored.dtensor["shape"], blocks, min(mesh))
-        return states
-
-    def _content(self, whole: _Whole) -> object:
+    def _content(self, whole: Whole) -> object:
         digests = [self._surveyed[each.stored.owner, each.stored.name].digest for each in whole.blocks]
         return whole.shape, digests, [(each.offsets, each.sizes) for each in whole.blocks]
 
@@ -221,13 +231,13 @@ class Weights:
     def _tensor(self, owner: int, name: str) -> Streamed:
         return streamed(*self._source(owner, name))
 
-    def _write_plain(self, name: str, state: dict[str, _Whole]) -> None:
+    def _write_plain(self, name: str, state: dict[str, Whole]) -> None:
         tensor = cache(self._tensor)  # so tied weights are written once
         stored = {key: whole.blocks[0].stored for key, whole in state.items()}
         tensors = {key: tensor(each.owner, each.name) for key, each in stored.items()}
         streamed_save.save(tensors, self._files.create(f"{name}.pt").write)
 
-    def _write_sharded(self, name: str, stem: str, state: dict[str, _Whole]) -> None:
+    def _write_sharded(self, name: str, stem: str, state: dict[str, Whole]) -> None:
         """Write the format of `torch.distributed.checkpoint`, one tensor at a time.
 
         Its FileSystemWriter reports no progress, has no checksums, renames, and initialises CUDA.

@@ -19,14 +19,13 @@ from coxless._internal.trees.digests import sampled_digest
 from coxless._internal.trees.packing import pack, unpack
 from coxless._internal.trees.pieces import identity
 from coxless.training.machine.state import Kind
+from coxless.training.restart.checkpoint_file import CHANGED
 from coxless.training.state.backup import backup_of, differs, end_copy_on_write
 from coxless.training.state.contents import Contents
 from coxless.training.state.object_snapshots import FROZEN_BODY
 
 COPIED_BYTES = 256 << 20
 """A `FinalState` up to this size is copied. A larger one is usable only until the script writes into it."""
-CHANGED = "changed_after_loop"
-"""The key, in a saved or sent state dict, of the model's tensors that the script has changed since its last loop."""
 
 
 class Entry(NamedTuple):

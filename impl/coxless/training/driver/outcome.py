@@ -74,7 +74,7 @@ def _records(context: Context) -> tuple[bool, str, str]:
         return is_new, "", ""
     if saver is not None:
         with suppress(OSError, CheckpointError):  # the read of the checkpoint reports it
-            read = partial(read_owner, saver.checkpoints.folder)
+            read = partial(read_owner, saver.checkpoints.path)
             owner = saver.mount.call(read, grace=saver.grace, waiting=saver.waiting)
             if owner.run == crew.run_id or (is_made_up(owner.run) and is_made_up(crew.run_id)):
                 saved = owner.outcome

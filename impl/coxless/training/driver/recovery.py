@@ -18,12 +18,13 @@ from coxless.errors import (
 from coxless.events import happened
 from coxless.training.driver.attempt import incomplete_sum
 from coxless.training.driver.context import CALLS, Context
-from coxless.training.driver.journal import CHANGED, FinalState, as_in_the_script, scalars
+from coxless.training.driver.journal import FinalState, as_in_the_script, scalars
 from coxless.training.driver.outcome import refuse_after_the_end
 from coxless.training.machine import state as machine
 from coxless.training.machine.restore import Ending, applicable_ending, beyond, calls_ahead
 from coxless.training.machine.state import Event, Failure, Freshness, Kind, Phase
 from coxless.training.machine.steps import heir
+from coxless.training.restart.checkpoint_file import CHANGED
 from coxless.training.state.buffers import put_buffers
 
 logger = logging.getLogger(__name__)

@@ -81,7 +81,7 @@ class Storage:
         self.set_up.run = crew.run_id
         rescue = path_variable(RESCUE, os.environ)
         self._rescue = self._folder_at(Path(rescue, _name_of(crew))) if rescue else None
-        self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.folder)))
+        self._unsaved = None if self._rescue is None else UnsavedMarks(Path(str(self._rescue.path)))
         self._refuge = self._rescue
         """The rescue folder for a final state that could not be saved. Without a launcher it is created on demand."""
         if self.saver is not None and self._unsaved is not None:
@@ -119,7 +119,7 @@ class Storage:
             return
         position, self._kept = self._state.position, None
         saver.copy(position, state, self._state.structure().fixed)
-        if isinstance(saver.checkpoints.folder, Url):
+        if isinstance(saver.checkpoints.path, Url):
             saver.write_last(position)
             self._await_upload(saver, state)
         elif wait or saver.mount.trouble():  # then `finish` returns at once
@@ -168,7 +168,7 @@ class Storage:
         self._settle(saver.finish(), state)
         if saver.unsaved_position is None:
             with suppress(OSError):
-                Path(str(rescue.folder), f"position-{position:09d}.pt").unlink()
+                Path(str(rescue.path), f"position-{position:09d}.pt").unlink()
 
     def _settle(self, saved: bool, state: Callable[[], Mapping[str, Any]]) -> None:
         if not saved:
@@ -186,13 +186,13 @@ class Storage:
         logger.error(
             "the LAST checkpoint, of position %d, is NOT saved in %s: %s. A job that starts from there loses the "
             "updates after its newest checkpoint",
-            *(position, printable(str(self.saver.checkpoints.folder)), self.saver.reason),
+            *(position, printable(str(self.saver.checkpoints.path)), self.saver.reason),
         )
         self._mark(position)
         with suppress(OSError):
             self._refuge = self._refuge or self._folder_at(tempfile.mkdtemp(prefix="coxless-rescue-"))
             if self._kept == position or write(self._refuge):
-                self._kept, folder = position, printable(str(self._refuge.folder))
+                self._kept, folder = position, printable(str(self._refuge.path))
                 logger.error("the state of position %d is saved in %s instead", position, folder)
 
     def _mark(self, position: int) -> None:
@@ -231,14 +231,14 @@ class Storage:
         if saver.retry(GRACE if crew is None else crew.timing.timeout.total_seconds(), lambda: self.termination.asked):
             logger.warning("the last checkpoint, of position %d, is saved after all", position)
             if self._refuge is not None and self._refuge is not self._rescue:
-                shutil.rmtree(str(self._refuge.folder), ignore_errors=True)
+                shutil.rmtree(str(self._refuge.path), ignore_errors=True)
         elif not self._is_marked:
             way_out = "Run the command again to repeat the updates after its newest checkpoint"
             if self._refuge is not None and self._kept == position:
-                way_out = f"The state is in {self._refuge.folder}: move its file to a checkpoint folder"
+                way_out = f"The state is in {self._refuge.path}: move its file to a checkpoint folder"
             raise CheckpointError(
                 printable(
-                    f"the training has ended, but {saver.checkpoints.folder} has not confirmed its last checkpoint, "
+                    f"the training has ended, but {saver.checkpoints.path} has not confirmed its last checkpoint, "
                     f"of position {position}: {saver.reason}. {way_out}"
                 )
             )
@@ -278,7 +278,7 @@ class Storage:
             logger.warning(
                 "the training has ended at position %d, and the newest checkpoint in %s is of position %d: the "
                 "rank that was to save the last one is gone",
-                *(position, printable(str(saver.checkpoints.folder)), newest),
+                *(position, printable(str(saver.checkpoints.path)), newest),
             )
 
     def rescue(self, state: Callable[[], Mapping[str, Any]]) -> object | None:
@@ -290,8 +290,8 @@ class Storage:
         if self.saver is not None and not self.is_cut_off():
             self.save(state)
             if self.saver.unsaved_position is None:
-                return self.saver.checkpoints.folder
-            return self._refuge.folder if self._refuge is not None and self._kept is not None else None
+                return self.saver.checkpoints.path
+            return self._refuge.path if self._refuge is not None and self._kept is not None else None
         return self.rescue_for_launcher(state)
 
     def rescue_for_launcher(self, state: Callable[[], Mapping[str, Any]]) -> object | None:
@@ -299,7 +299,7 @@ class Storage:
 
         Return that folder; None if the write fails, or if there is no launcher.
         """
-        return self._rescue.folder if self._rescue is not None and self._write(self._rescue, state) else None
+        return self._rescue.path if self._rescue is not None and self._write(self._rescue, state) else None
 
     @property
     def has_launcher(self) -> bool:
@@ -360,7 +360,7 @@ class Storage:
     def _rescued_and_saved(self, beyond: int, below: float, *, begins: bool) -> list[dict[str, Any] | None]:
         rescue, saver = self._rescue, self.saver
         is_settled = not begins or saver is None or saver.is_open
-        rescued = None if rescue is None else self._read(rescue, Mount(rescue.folder), GRACE, beyond, below)
+        rescued = None if rescue is None else self._read(rescue, Mount(rescue.path), GRACE, beyond, below)
         saved = None if saver is None else self._read(saver.checkpoints, saver.mount, saver.grace, beyond, below)
         if saver is not None and not is_settled:  # the folder answers now, and may be another job's
             saver.open(self._wait_unless_stopped)
@@ -385,7 +385,7 @@ class Storage:
         except (TimeoutError, OutageError) as error:
             raise CheckpointError(
                 f"{error}. No rank holds the state, so the training cannot go on without knowing what is saved there. "
-                f"Check the {suspect_of(folder.folder)}, and start the job again"
+                f"Check the {suspect_of(folder.path)}, and start the job again"
             ) from None
 
 
@@ -393,7 +393,7 @@ def _write(
     folder: Checkpoints, state: Callable[[], Mapping[str, Any]], trains: Words, waiting: Callable[[], object]
 ) -> bool:
     def write(whole: Mapping[str, Any]) -> None:
-        make_private(Path(str(folder.folder)))
+        make_private(Path(str(folder.path)))
         folder.write(whole, trains)
 
     def go_on_waiting() -> None:
@@ -401,9 +401,9 @@ def _write(
         waiting()
 
     try:
-        Mount(folder.folder).call(partial(write, state()), grace=GRACE, waiting=go_on_waiting)
+        Mount(folder.path).call(partial(write, state()), grace=GRACE, waiting=go_on_waiting)
     except Exception as error:  # noqa: BLE001  (it must not hide the error that ends the script)
-        logger.warning("the state cannot be saved to %s: %s", folder.folder, error)
+        logger.warning("the state cannot be saved to %s: %s", folder.path, error)
         return False
     return True
 

@@ -7,15 +7,11 @@ some of its ranks are dead.
 
 import logging
 import os
-import socket
-import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, override
 
-from coxless._internal.processes import ProcessId
 from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.runtime.crew import Crew, driver_of
@@ -24,11 +20,10 @@ from coxless.storage import disks, ownership, renewal
 from coxless.storage.files import Place
 from coxless.storage.ownership import OWNER, FolderTakenError, Lease, Owner, Stage
 from coxless.training.restart.mount import SLOW, doing
+from coxless.training.restart.places import names_in
 
 logger = logging.getLogger(__name__)
 
-THREAD = "coxless-lease"
-"""The name of the thread that renews the lease."""
 _open: set[FolderLease] = set()
 """The leases with a renewal thread. A notebook may start a new job in a folder without closing the last one."""
 
@@ -63,10 +58,11 @@ def is_cut_off(crew: object) -> bool:
     return bool(whereabouts().obstacle) or (gate is not None and gate.is_refused)
 
 
-class FolderLease:
+class FolderLease(renewal.LeaseKeeper):
     """One rank's lease on the checkpoint folder, from `follow` to `close`. Other methods block on the storage."""
 
     def __init__(self, folder: Place) -> None:
+        super().__init__(folder)
         self.size = 0
         """The size of a checkpoint in bytes."""
         self.outcome = ""
@@ -75,8 +71,8 @@ class FolderLease:
         """Returns whether the rank is running or stopping; None once its crew is gone."""
         self.is_idle: Callable[[], bool] = lambda: False
         """Returns whether the script is outside the trainer's calls. A later job of this process may then take over."""
-        self._folder, self._file, self._process = folder, renewal.LeaseFile(folder), ProcessId.own()
-        self._path = os.path.abspath(folder) if isinstance(folder, Path) else str(folder)
+        self.rivals: Callable[[], list[Place]] = list
+        """Returns the folders in which jobs with another layout would keep their leases on the same checkpoints."""
         self._job = Job("", "")
         self._held = ""
         """The job name in `.owner` when this job was last seen to own the folder; "" if it never was."""
@@ -85,8 +81,6 @@ class FolderLease:
         self._refusal: tuple[str, FolderTakenError] | None = None
         """The name of this rank's job when it met another one in the folder, and the error."""
         self._acquiring = self._writes = self._has_ended = False
-        self._lock, self._closing = threading.Lock(), threading.Event()
-        self._thread: threading.Thread | None = None
 
     def follow(self, job: Job) -> None:
         """Record which job this rank is in. On the job's lowest `renewal.HOLDERS` ranks, start a lease renewal thread.
@@ -95,12 +89,12 @@ class FolderLease:
         folder for another job, as a notebook may, that lease is released unless its trainer is in a call.
         """
         for other in _open.copy() - {self}:
-            is_here = (other._process, other._path) == (self._process, self._path)
+            is_here = (other._process, other._address) == (self._process, self._address)
             if is_here and other._job.name != job.name and other.is_idle():
                 other.close()
         self._job = job
         if job.place < renewal.HOLDERS:
-            self._start()
+            self.start()
 
     def acquire(self, accept: Callable[[], None]) -> bool:
         """Make this job the checkpoint folder's owner, and hold a lease from now on. Return whether it is a new owner.
@@ -112,7 +106,7 @@ class FolderLease:
             FolderTakenError: Another job is using the folder, or has taken it from this one.
             OSError: The storage fails.
         """
-        self._start()
+        self.start()
         if self._is_owner():
             if not self._writes:
                 self._writes = True
@@ -125,10 +119,11 @@ class FolderLease:
         name = self._job.name
         try:
             self._acquiring = True
-            self._renew(at_once=True)
-            ownership.await_other_leases(self._folder, self._lease(), self._progress, self._file.name)
+            self._claim(self._lease(), self._progress)
+            self._await_leases_in(rivals := self.rivals())
             accept()
-            ownership.write_owner(self._folder, Owner(self._held or self._job.name, self._job.run, (), self._job.crew))
+            for folder in (*(each for each in rivals if OWNER in names_in(each)), self._folder):
+                ownership.write_owner(folder, Owner(self._held or self._job.name, self._job.run, (), self._job.crew))
             self._writes = True
         except FolderTakenError as error:
             self._refusal = name, error
@@ -146,10 +141,14 @@ class FolderLease:
         """
         try:
             if not self._is_owner():
-                ownership.await_other_leases(self._folder, self._lease(), self._progress)
+                self._await_leases_in([self._folder, *self.rivals()])
         except FolderTakenError:
             if not self._is_owner():  # else the other job has started at the same time, and has lost
                 raise
+
+    def _await_leases_in(self, folders: list[Place]) -> None:
+        for each in folders:
+            ownership.await_other_leases(each, self._lease()._replace(folder=renewal.address_of(each)), self._progress)
 
     def check(self) -> None:
         """Raise FolderTakenError or OSError unless this job still owns the folder."""
@@ -161,15 +160,14 @@ class FolderLease:
         if (refusal := self._refusal) is not None and refusal[0] == self._job.name:
             raise FolderTakenError(*refusal[1].args)
 
+    @override
     def close(self, *, ended: bool = False) -> None:
         """Stop renewing this rank's lease on the checkpoint folder, and wait briefly until its file is deleted.
 
         If the job has `ended`, a rank with a renewal thread deletes all the job's leases, also those of dead ranks.
         """
         self._has_ended = ended
-        self._closing.set()
-        if self._thread is not None:
-            self._thread.join(renewal.TO_RELEASE)
+        super().close()
 
     @property
     def _owner_file(self) -> str:
@@ -206,45 +204,34 @@ class FolderLease:
 
     def _lease(self) -> Lease:
         job, stage = self._job, Stage.ACQUIRING if self._acquiring else self.stage() or Stage.STOPPING
-        where, timeout = (socket.gethostname(), self._process, self._path), self._file.timeout(job.silence, self.size)
-        return Lease(self._held or job.name, job.crew, job.run, *where, "", timeout, stage)
+        return self._lease_of(self._held or job.name, job.crew, job.run, "", stage, job.silence, self.size)
 
-    def _renew(self, *, at_once: bool = False) -> None:
-        with self._lock:
-            began = time.monotonic()
-            if self._closing.is_set() or not (self._acquiring or self._writes or self._job.place < renewal.HOLDERS):
-                self._file.release()
-            elif at_once or self._file.is_due(self._lease()):
-                if self._acquiring or self._may_hold():
-                    self._file.renew(self._lease(), began)
-                else:
-                    self._file.release()
+    @override
+    def _wanted(self) -> Lease | None:
+        if self.stage() is None:
+            self._closing.set()
+        is_holder = self._acquiring or self._writes or self._job.place < renewal.HOLDERS
+        return self._lease() if is_holder and not self._closing.is_set() else None
 
+    @override
     def _may_hold(self) -> bool:
         try:
             return self._is_owner()
         except FolderTakenError:  # the next step raises it
             return False
 
-    def _start(self) -> None:
+    @override
+    def start(self) -> None:
+        """Start the thread that renews the lease, unless it has been started."""
         if self._thread is None:
-            with suppress(RuntimeError):  # no thread is left, or the interpreter ends. The owner still fences writes
-                thread = threading.Thread(target=self._run, name=THREAD, daemon=True)
-                thread.start()
-                self._thread = thread
-                _open.add(self)
+            _open.add(self)
+        super().start()
 
-    def _run(self) -> None:
-        while not self._closing.wait(renewal.POLL) and self.stage() is not None:
-            try:
-                self._renew()
-            except OSError:  # the next checkpoint reports it
-                self._file.failed()
+    @override
+    def _mark_the_end(self) -> None:
         _open.discard(self)
-        with suppress(OSError):  # while the lease still keeps other jobs out
+        with suppress(OSError):
             if self._has_ended and self.outcome and self._may_hold():
                 ownership.write_owner(self._folder, ownership.read_owner(self._folder)._replace(outcome=self.outcome))
-        with suppress(OSError), self._lock:
-            self._file.release()
-            if self._has_ended and self._held:
-                self._file.release_all(self._held)
+        if self._has_ended and self._held:
+            self._release_all(self._held)

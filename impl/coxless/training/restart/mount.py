@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from coxless.protocol.text import printable
 from coxless.storage import activity
@@ -68,7 +68,7 @@ def suspect_of(folder: Path | Url) -> str:
 class InPieces:
     """A file wrapper that reports progress for each 8 MiB, so that a slow disk is not taken for a hung one."""
 
-    def __init__(self, file: BinaryIO, name: str) -> None:
+    def __init__(self, file: IO[bytes], name: str) -> None:
         self._file: Any = file
         self._name = name
         self.failure: OSError | None = None

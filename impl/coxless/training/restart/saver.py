@@ -74,7 +74,7 @@ class Saver:
             patience: Seconds that the training waits for a checkpoint before it goes on without it.
         """
         self.checkpoints = checkpoints
-        self.mount = Mount(checkpoints.folder)
+        self.mount = Mount(checkpoints.path)
         self.grace = min(GRACE, patience)
         self.report: Callable[[str], object] = lambda trouble: None
         """Called with a description of the folder's problem whenever that changes; "" for none."""
@@ -82,7 +82,7 @@ class Saver:
         """Called a few times a second while the training waits for the disk."""
         self.on_written: Callable[[int], object] = lambda position: None
         """Called on the writing thread with the global step of each complete checkpoint."""
-        self._folder = printable(str(checkpoints.folder))
+        self._folder = printable(str(checkpoints.path))
         self._every = every
         self.interval = max(1, every // 2)
         """The number of steps between checkpoints."""
@@ -495,7 +495,7 @@ class Saver:
             doing("writing a checkpoint", SLOW)
             self.checkpoints.write(copy.state, copy.trains)
         except Exception as error:  # noqa: BLE001  (no reason to end the training)
-            self._given_up |= isinstance(self.checkpoints.folder, Url)  # in an outage each attempt takes seconds
+            self._given_up |= isinstance(self.checkpoints.path, Url)  # in an outage each attempt takes seconds
             self._is_refused = _is_refusal(error)
             self._fail(copy.position, _first_line(error))
         else:

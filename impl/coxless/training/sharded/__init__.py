@@ -15,6 +15,5 @@ differ between shards, before their state machines learn of it.
     replica_step.py  the weight, metric and reports of a whole replica
     health.py        the eviction of a replica that hangs or is cut off
     checkpoints.py   checkpoints with one folder for each shard; saver.py writes them, and storage.py resumes
-    export.py        their export as unsharded weights
     clipping.py      gradient clipping for parameters on several device meshes
 """

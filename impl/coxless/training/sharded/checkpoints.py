@@ -1,27 +1,17 @@
-"""Checkpoints of a sharded model.
-
-Format:
-    - `shard-INDEX-of-SIZE/`: for each rank of a replica, a checkpoint folder of `DataParallel` with its shard.
-    - A checkpoint is *whole* if each of these folders has a file of its global step, and all those files are of the
-      same update: they have the same `stamp` in their entry `shard`.
-"""
+"""The checkpoint folder of one rank of a sharded replica. `restart/catalogue.py` has the format."""
 
 import os
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from pathlib import Path
-from typing import Any
+from typing import Any, override
 
-from coxless.errors import StateMismatchError
 from coxless.storage.objects import Url
-from coxless.storage.recognition import STEP
-from coxless.training.restart.checkpoints import Checkpoints, NonFinite
+from coxless.training.restart import resharding
+from coxless.training.restart.catalogue import folder_of_shard, listed
+from coxless.training.restart.checkpoint_file import Tree
+from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.non_finite import NonFinite
 from coxless.training.state.structure import Words
-
-
-def folder_of_shard(folder: Path | Url, index: int, size: int) -> Path | Url:
-    """Return the subfolder of the checkpoint folder `folder` that is for shard `index` of `size`."""
-    return folder / f"shard-{index}-of-{size}"
 
 
 class ShardCheckpoints(Checkpoints):
@@ -32,8 +22,9 @@ class ShardCheckpoints(Checkpoints):
 
         It keeps `keep - 1` checkpoints that have all their shards, but at least one, plus the one being written.
         """
-        self._all, self._size = Checkpoints(folder, keep=keep), size
-        super().__init__(folder_of_shard(self._all.folder, index, size), keep=max(1, keep - 1))
+        super().__init__(folder, keep=keep - 1 if keep > 1 else keep, shard=(index, size))
+        self.held = resharding.Shard(index, size, {}, {})
+        """What this rank's model holds. Set it before `furthest`."""
         self.whole: int | None = None
         """The global step of the newest checkpoint that all shards are known to have."""
         self.incomplete: list[int] = []
@@ -45,7 +36,8 @@ class ShardCheckpoints(Checkpoints):
 
     @cached_property
     def _shards(self) -> list[Checkpoints]:
-        return [Checkpoints(folder_of_shard(self._all.folder, each, self._size)) for each in range(self._size)]
+        size = self._shard[1]
+        return [Checkpoints(folder_of_shard(self.root, each, size)) for each in range(size)]
 
     def forget(self) -> None:
         """Clear this rank's record of which checkpoints have all their shards, and which lack one. No file changes."""
@@ -63,19 +55,13 @@ class ShardCheckpoints(Checkpoints):
         self.written = None
         super().write(state, trains)
 
-    def refuse_other_layouts(self) -> None:
-        """Raise StateMismatchError if the parent folder has unsharded checkpoints, or another number of shards."""
-        folder = self._all.folder
-        if sizes := self._all.shard_counts() - {self._size}:
-            raise StateMismatchError(
-                f"the checkpoints in {folder} have {min(sizes)} shards, and a replica has {self._size} ranks: start "
-                f"{min(sizes)} for each, or load coxless.training.whole_weights() of that folder and give another one"
-            )
-        if self._all.positions() or any(map(STEP.fullmatch, self._all.names())):
-            raise StateMismatchError(
-                f"{folder} holds checkpoints of an unsharded model or of savepoints: load their weights before the "
-                "model is sharded, and give another folder"
-            )
+    @override
+    def _fits(self, saved: Tree) -> bool:
+        return resharding.fits(saved, self.held)
+
+    @override
+    def _own_part(self, whole: Tree) -> Tree:
+        return resharding.cut_for(whole, self.held)
 
     def _clean_up(self, saved: int, own: NonFinite) -> None:
         self.written = own
@@ -92,7 +78,7 @@ class ShardCheckpoints(Checkpoints):
 
         The deletion of old checkpoints looks at them all, so that ranks that share a disk keep the same checkpoints.
         """
-        return [each for each in self._shards if each.names()]
+        return [each for each in self._shards if listed(each.path)]
 
     def _non_finite_in_all_files(self, position: int) -> NonFinite | None:
         if position in self._totals:
@@ -101,7 +87,7 @@ class ShardCheckpoints(Checkpoints):
         return _total([each for each in counts if each]) if counts and all(counts) else None
 
     def _complete(self, names: list[str]) -> list[int]:
-        shards = [each._complete(each.names()) for each in self._visible_shards()]
+        shards = [each._complete(listed(each.path)) for each in self._visible_shards()]
         return [position for position in super()._complete(names) if all(position in each for each in shards)]
 
     def _delete(self, position: int) -> None:

@@ -4,8 +4,8 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from coxless.training.restart.checkpoints import NonFinite, non_finite
 from coxless.training.restart.lease import Job
+from coxless.training.restart.non_finite import NonFinite, non_finite
 from coxless.training.restart.saver import Saver, announce
 from coxless.training.sharded.checkpoints import ShardCheckpoints
 from coxless.training.sharded.siblings import Siblings

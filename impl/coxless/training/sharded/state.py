@@ -5,17 +5,15 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, with_local
+from coxless._internal.pytorch.dtensors import is_dtensor, local, offsets_of, start_of, with_local
 from coxless.errors import StateMismatchError
+from coxless.training.restart.resharding import SHARD, Cut, Shard
 from coxless.training.sharded.layout import Layout
 from coxless.training.state.contents import Contents
 from coxless.training.state.optimizer_state import load_weights
 from coxless.training.state.several import Optimizers, optimizers_of
 from coxless.training.state.structure import Structure
 from coxless.training.state.training_state import Stateful, TrainingState
-
-SHARD = "shard"
-"""The key of the state dict's entry that says which shard it is, and from which update."""
 
 
 class _Shard(nn.Parameter):  # type: ignore[misc]  # torch's types are not followed
@@ -141,17 +139,21 @@ class ShardedState(TrainingState):
                     moments.append(f"{place} {key}")
         for name in ("registered", "values"):
             _refuse_dtensors(state.get(name), name)
-        return state | {SHARD: self._place() | {"stamp": self.stamp, "moments": moments}}
+        return state | {SHARD: self.held().entry() | {"stamp": self.stamp, "moments": moments}}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a result of `state_dict`. Raises StateMismatchError if it is of another shard or layout."""
         self._layout.reshard()
-        shard, own = state.get(SHARD, {}), self._place()
-        if any(shard.get(name) != value for name, value in own.items()):
+        shard, own = state.get(SHARD, {}), self.held()
+        is_alike = own.cuts.keys() == shard.get("cuts", {}).keys() and all(
+            cut.matches(shard["cuts"][name]) for name, cut in own.cuts.items()
+        )
+        if (shard.get("index"), shard.get("size")) != own[:2] or not is_alike:
             found = f"shard {shard['index']} of {shard['size']}" if shard else "not sharded"
             raise StateMismatchError(
-                f"this rank has shard {own['index']} of {own['size']}, and the state is {found}, or is cut in another "
-                "way: give each rank the state that it has saved, or load whole weights before the model is sharded"
+                f"this rank has shard {own.number} of {own.size}, and the state is {found}, or is cut in another "
+                "way: give each rank the state that it has saved. Only a resume from a checkpoint folder changes the "
+                "layout, and only of a model whose layers are those of the script's set-up"
             )
         state, moments = dict(state), set(shard["moments"])
         self._add_groups(state)
@@ -163,10 +165,12 @@ class ShardedState(TrainingState):
         super().load_state_dict(state)
         self.stamp = shard["stamp"]
 
-    def _place(self) -> dict[str, Any]:
-        held = self.model.state_dict(keep_vars=True)
-        cuts = {name: [list(each.shape), offsets_of(each)] for name, each in held.items() if is_dtensor(each)}
-        return {"index": self._index, "size": self._size, "cuts": cuts}
+    def held(self) -> Shard:
+        """Returns where this rank's shards lie in the whole tensors."""
+        model = self.model.state_dict(keep_vars=True)
+        things = {name: each.__wrapped__ for name, each in self.registered.items() if isinstance(each, _Sharded)}
+        registered, cuts = {name: _cuts_of(each.state_dict()) for name, each in things.items()}, _cuts_of(model)
+        return Shard(self._index, self._size, cuts, registered, model.keys() - cuts.keys())
 
     def _optimizer_entries(self, state: dict[str, Any]) -> Iterator[tuple[str, Tensor, dict[str, Any]]]:
         """Yield (label, parameter, its optimizer state) for each parameter that has any in the training state `state`.
@@ -201,6 +205,14 @@ class _Sharded:
         own = {name: each for name, each in self.__wrapped__.state_dict().items() if is_dtensor(each)}
         whole = {name: _like(own[name], each) if name in own else each for name, each in state_dict.items()}
         load_weights(self.__wrapped__, whole, **options)
+
+
+def _cuts_of(state: Mapping[str, Any]) -> dict[str, Cut]:
+    sharded = {name: each for name, each in state.items() if is_dtensor(each)}
+    return {
+        name: Cut([*each.shape], offsets_of(each), start_of(each), [*local(each).shape])
+        for name, each in sharded.items()
+    }
 
 
 def _like(other: Any, shard: Tensor) -> Any:

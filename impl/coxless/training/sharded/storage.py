@@ -10,11 +10,12 @@ from coxless.errors import CheckpointError
 from coxless.protocol.text import printable
 from coxless.training.driver.storage import Storage
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.restart.catalogue import folder_of_shard
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.sharded.checkpoints import folder_of_shard
+from coxless.training.restart.resharding import mark_of
 from coxless.training.sharded.saver import ShardSaver
 from coxless.training.sharded.siblings import Siblings
-from coxless.training.sharded.state import SHARD, ShardedState
+from coxless.training.sharded.state import ShardedState
 
 logger = logging.getLogger(__name__)
 
@@ -23,6 +24,7 @@ class ShardStorage(Storage):
     """The checkpoints and emergency saves of one rank of a sharded replica, which reads and writes only its shard."""
 
     saver: ShardSaver | None
+    _state: ShardedState
     _shares_rescue_folder = True
 
     def __init__(self, state: ShardedState, saver: ShardSaver | None, crew: CrewLike, siblings: Siblings) -> None:
@@ -56,6 +58,8 @@ class ShardStorage(Storage):
         `beyond` is negative, each checkpoint lacks a shard, and the newest is after global step `every`: a start from
         scratch would then lose more updates than that argument of `DataParallel` allows.
         """
+        if self.saver is not None:
+            self.saver.checkpoints.held = self._state.held()
         candidates, newest = self._candidates(beyond, begins), -1
         found, is_saved = next(candidates)
         while True:
@@ -70,7 +74,7 @@ class ShardStorage(Storage):
         if saver is not None and position < 0 and beyond < 0 and newest > saver.every:
             raise CheckpointError(
                 f"shard {marks.index(min(marks))} of {len(marks)} lacks each checkpoint that the other shards have, up "
-                f"to position {newest}; this rank's are in {printable(str(saver.checkpoints.folder))}. Put the missing "
+                f"to position {newest}; this rank's are in {printable(str(saver.checkpoints.path))}. Put the missing "
                 "files back. To begin the training again, give another folder"
             )
         if position < newest and self._siblings.index == 0:
@@ -96,7 +100,4 @@ class ShardStorage(Storage):
 
 
 def _mark(state: Mapping[str, Any] | None) -> list[Any]:
-    """Return a key that is equal for all shards of one checkpoint, and larger for a newer one. None sorts first."""
-    if state is None:
-        return [-1]
-    return [state["position"], len(state.get("calls", ())), "final" in state, state[SHARD]["stamp"]]
+    return [-1] if state is None else mark_of(state)

@@ -122,6 +122,24 @@ def test_the_supervisor_is_told(line: str, told: str | None, monkeypatch: pytest
 
 
 @pytest.mark.parametrize(
+    ("source", "saved", "told"),
+    [
+        ("from coxless.training import DataParallel", None, None),
+        ("import installed", "position-000000002.pt", None),
+        ("import installed", "savepoint-000000002", "1"),
+        ("import installed", None, "--resume-from 2 needs the folder of that checkpoint: give --checkpoint"),
+    ],
+)
+def test_a_rollback_declares_savepoints_unless_it_is_for_data_parallel(source, saved, told, monkeypatch):
+    got = []
+    monkeypatch.setattr(supervisor.Supervisor, "run", lambda self, **_: got.append(self._environment))
+    Path("rolled_back.py").write_text(source)
+    Path("saved", saved or "").mkdir(parents=True)
+    result = CliRunner().invoke(main, f"run --resume-from 2 {'--checkpoint saved' * bool(saved)} rolled_back.py")
+    assert got[0].get("COXLESS_USES_SAVEPOINTS") == told if got else told in result.output
+
+
+@pytest.mark.parametrize(
     ("line", "words"),
     [
         ("--sharded -m own", ["-m", "own"]),

@@ -206,7 +206,7 @@ def test_the_slots_are_released_before_any_flush_and_all_is_flushed_before_the_m
         os.pwrite(sealed.extents[0].file.descriptor, bytes(sealed.size), 0)
 
     def fsync(descriptor):
-        events.append((os.fstat(descriptor).st_ino, len([*folder.path.rglob("*.json")])))
+        events.append((os.fstat(descriptor).st_ino, len([*folder.path.rglob("[!.]*.json")])))
 
     monkeypatch.setattr(os, "fsync", fsync)
     path = export(folder, [sealed], lambda: events.append("progress"), released)

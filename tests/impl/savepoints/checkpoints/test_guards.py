@@ -16,10 +16,10 @@ from coxless.errors import (
 )
 from coxless.savepoints.checkpoints import Folder, bases, listing, rollbacks, stored_slots
 from coxless.savepoints.checkpoints.manifest import Manifest
-from coxless.savepoints.checkpoints.retention import Retention
 from coxless.savepoints.machine import Saved
 from coxless.storage import files, flushing, requirements
 from coxless.storage.ownership import Owner, read_owner, write_owner
+from coxless.storage.retention import Retention
 from tests.impl.savepoints.checkpoints.common import (
     BOTH,
     FIRST,

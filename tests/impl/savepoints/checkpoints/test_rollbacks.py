@@ -116,7 +116,7 @@ def test_both_work_in_a_bucket(s3, save):
     assert all(re.fullmatch(r"[\d-]{10} [\d:]{8}", row[1]) for row in rows)
 
 
-@pytest.mark.parametrize(("text", "error"), [("-1", "give a step"), ("../x", "give a step"), ("3", "--checkpoint")])
+@pytest.mark.parametrize(("text", "error"), [("-1", "give a step"), ("../x", "give a step")])
 def test_a_bad_value_names_the_way_out(text, error):
     with pytest.raises(ValueError, match=error):
         Settings({"COXLESS_RESUME_FROM": text}).check()

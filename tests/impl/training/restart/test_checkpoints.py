@@ -75,7 +75,7 @@ def die_at_byte(_: Path, moment: int) -> None:
 def test_a_process_that_dies_at_any_moment_of_saving_leaves_the_last_checkpoint_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, die: Callable[[Path, int], None], deaths: int
 ) -> None:
-    monkeypatch.setattr("coxless.training.restart.checkpoints._ABANDONED", -1.0)  # nobody else writes here
+    monkeypatch.setattr("coxless.storage.folder._ABANDONED", -1.0)  # nobody else writes here
     reached, write = os.pipe()
 
     def work(folder: Path, moment: int) -> None:
@@ -181,9 +181,9 @@ def test_a_training_does_not_silently_begin_again_when_all_checkpoints_are_damag
 def test_a_checkpoint_of_a_later_version_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Checkpoints(tmp_path).write(state_at(1), TRAINS)
     with monkeypatch.context() as later:
-        later.setattr("coxless.training.restart.checkpoints.FORMAT", 2)
+        later.setattr("coxless.training.restart.checkpoint_file.FORMAT", 3)
         Checkpoints(tmp_path).write(state_at(2), TRAINS)
-    with pytest.raises(CheckpointError, match=r"a later version of coxless has written .*000002.pt \(format 2"):
+    with pytest.raises(CheckpointError, match=r"a later version of coxless has written .*000002.pt \(format 3"):
         Checkpoints(tmp_path).furthest(TRAINS)
 
 

@@ -144,7 +144,7 @@ def test_a_mount_that_hangs_does_not_block_the_constructor(tmp_path: Path, monke
     answers = threading.Event()
     monkeypatch.setattr(Path, "is_file", lambda _: answers.wait(120))
     try:
-        assert Checkpoints(tmp_path).folder == tmp_path
+        assert Checkpoints(tmp_path).path == tmp_path
     finally:
         answers.set()
 
@@ -265,7 +265,7 @@ def test_a_rank_that_has_followed_another_run_uses_that_runs_name_and_rescue_fol
     survivor, crew = begun(Named("survivors")), Named("given up")
     newcomer, crew.run_id = begun(crew), "survivors"
     newcomer.join(begins=False)
-    assert (newcomer.set_up.run, newcomer._rescue.folder) == ("survivors", survivor._rescue.folder)
+    assert (newcomer.set_up.run, newcomer._rescue.path) == ("survivors", survivor._rescue.path)
 
 
 def test_a_saver_that_a_hanging_write_keeps_alive_does_not_keep_the_crew_and_its_connection(tmp_path):

@@ -38,7 +38,7 @@ class Outage:
         write = Checkpoints.write
 
         def failing(checkpoints, state, trains):
-            if checkpoints.folder == folder:
+            if checkpoints.path == folder:
                 self.tries.append(self.now)
                 if self.now < self.seconds:
                     raise self.error

@@ -17,11 +17,12 @@ from coxless.errors import CheckpointError
 from coxless.runtime import moving
 from coxless.storage import disks, ownership, renewal
 from coxless.storage.ownership import FolderTakenError, Lease, LeaseStatus, Observation, Stage, read_leases, read_owner
+from coxless.storage.renewal import THREAD
 from coxless.stores.listening import bind, listen
 from coxless.training import DataParallel
 from coxless.training.restart import lease as leases
 from coxless.training.restart.checkpoints import Checkpoints
-from coxless.training.restart.lease import THREAD, FolderLease, Job
+from coxless.training.restart.lease import FolderLease, Job
 from tests.impl.savepoints.checkpoints.common import opened
 from tests.impl.savepoints.checkpoints.storage.strikes import files_in
 from tests.impl.training.joining import learn
@@ -153,7 +154,10 @@ def alone(hosts):
 
 @pytest.mark.parametrize("hosts", [False, True])
 def test_a_live_lease_stops_another_group_with_the_same_names(tmp_path, monkeypatch, hosts):
-    monkeypatch.setattr(renewal.LeaseFile, "timeout", lambda *_: -1)  # so that the verdict needs no wait
+    lease_of = renewal.LeaseKeeper._lease_of
+    monkeypatch.setattr(
+        renewal.LeaseKeeper, "_lease_of", lambda *given: lease_of(*given)._replace(timeout=-1)
+    )  # so that the verdict needs no wait
     with alone(hosts) as first, alone(hosts) as second:
         trainer = DataParallel(first, *build(0), checkpoint=tmp_path)
         for step in trainer.steps(1):

@@ -245,11 +245,11 @@ def test_when_a_rank_dies_while_it_saves_the_end_another_one_saves_it(
     write = Checkpoints.write
 
     def fail(self: Checkpoints, state: Any, trains: Any) -> None:
-        if self.folder.name == "1" or state["position"] < TOTAL:
+        if self.path.name == "1" or state["position"] < TOTAL:
             write(self, state, trains)
 
     def finish(self: Saver) -> None:
-        if self.checkpoints.folder.name == "0":
+        if self.checkpoints.path.name == "0":
             raise Killed
 
     monkeypatch.setattr(Checkpoints, "write", fail)

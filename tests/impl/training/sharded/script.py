@@ -122,8 +122,8 @@ def finish_in_transfer(group, **named):
 
 
 def save_or_fail(content, file):
-    is_rescue = "rescue" in sys._getframe(1).f_locals["self"].folder.parts
-    if not is_rescue and "full disk" in strike("save", content["position"]):
+    is_rescue = "rescue" in Path(file.name).parts
+    if not is_rescue and "position" in content and "full disk" in strike("save", content["position"]):
         raise OSError(errno.ENOSPC, "No space left on device")
     save(content, file)
 

@@ -88,10 +88,18 @@ def test_while_the_storage_of_one_shard_fails_the_others_keep_the_last_whole_che
     job.check()
 
 
-def test_a_folder_of_another_layout_or_without_one_shard_is_refused(job):
+def test_a_job_changes_its_layout_twice_and_is_rolled_back_to_the_first(job):
+    assert job.run(1, keep=3, steps=4) == [0]
+    assert job.run(1, 3, keep=3, steps=6) == [0] and first_update(job) == 4
+    job.check()
+    assert job.run(2, 2, keep=3, steps=7, layout="tp") == [0, 0] and first_update(job) == 6
+    job.check()
+    assert job.run(2, 2, "--resume-from 6", keep=3, steps=8) == [0, 0] and first_update(job) == 6
+    job.check()
+
+
+def test_a_folder_without_one_shard_is_refused(job):
     assert job.run(1, keep=2, steps=6) == [0]
-    assert job.run(1, 3, "--restarts 0", keep=2) == [1] and "have 2 shards, and a replica has 3 ranks" in job.output
-    assert job.run(1, 2, "--restarts 0", keep=2, layout="tp") == [1] and "is one of another model" in job.output
     shutil.rmtree(job.folder / "checkpoints" / "shard-1-of-2")
     assert job.run(1, 2, "--restarts 0", keep=2) == [1] and "shard 1 of 2 lacks each checkpoint" in job.output
     assert not job.notes("applied") and job.saved(0) == [4, 6]

@@ -8,10 +8,11 @@ import pytest
 import torch
 
 from coxless.cli.checkpoint_folder import hint_about
-from coxless.errors import CheckpointError, StateMismatchError
+from coxless.errors import CheckpointError
 from coxless.savepoints.checkpoints.legacy import refuse_others
 from coxless.training import whole_weights
 from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.resharding import Cut, Shard
 from coxless.training.sharded.checkpoints import ShardCheckpoints
 from coxless.training.sharded.saver import ShardSaver
 from coxless.training.sharded.storage import ShardStorage
@@ -34,10 +35,16 @@ def write(folder, *shards):
             Checkpoints(folder / f"shard-{index}-of-2", keep=9).write(state_of(index, *place), {})
 
 
+def holding(index):
+    """The training state of a rank that has this shard."""
+    shard = Shard(index, 2, {"weight": Cut([3, 2], [2 * index, 0], [2 * index, 0], [2 - index, 2])}, {})
+    return SimpleNamespace(structure=lambda: SimpleNamespace(fixed={}), held=lambda: shard)
+
+
 def resumed(folder):
     def main(siblings, lane):
         saver = ShardSaver(ShardCheckpoints(folder, siblings.index, 2), 10, siblings, patience=5)
-        state = SimpleNamespace(structure=lambda: SimpleNamespace(fixed={}))
+        state = holding(siblings.index)
         found = ShardStorage(state, saver, lane, siblings).furthest(-1)
         return found and found["position"]
 
@@ -104,7 +111,7 @@ def save(folder, positions, *, keep, infinite=(), failing=(), resumes=False, sha
         place = folder if shared else folder / str(index)
         saver = ShardSaver(ShardCheckpoints(place, index, 2, keep=keep), 2, siblings, patience=5)
         if resumes:
-            state = SimpleNamespace(structure=lambda: SimpleNamespace(fixed={}))
+            state = holding(siblings.index)
             ShardStorage(state, saver, lane, siblings).furthest(-1)
 
         def state_at(position):
@@ -171,20 +178,6 @@ def test_no_shard_begins_a_checkpoint_while_another_is_busy(tmp_path):
         return answers
 
     assert on_siblings(main) == [[False, True]] * 2
-
-
-def test_a_folder_of_another_layout_is_refused_in_both_directions(tmp_path):
-    write(tmp_path / "sharded", [5], [5])
-    Checkpoints(tmp_path / "flat").write({"position": 5}, {})
-    (tmp_path / "sharded" / "shard-0-of-4").mkdir()  # of a job that was refused
-    assert ShardCheckpoints(tmp_path / "sharded", 0, 2).furthest({})["position"] == 5
-    for folder, complaint in [
-        (ShardCheckpoints(tmp_path / "sharded", 0, 4), "have 2 shards, and a replica has 4 ranks"),
-        (Checkpoints(tmp_path / "sharded"), "have 2 shards, and this model is not sharded"),
-        (ShardCheckpoints(tmp_path / "flat", 0, 2), "checkpoints of an unsharded model"),
-    ]:
-        with pytest.raises(StateMismatchError, match=complaint):
-            folder.furthest({})
 
 
 def test_neither_the_launcher_nor_a_job_with_savepoints_takes_the_folder_for_empty(tmp_path):

@@ -57,17 +57,17 @@ class Size(NamedTuple):
 @contextmanager
 def slow_storage(size: Size, ranks: int, scheduler: Scheduler) -> Iterator[None]:
     """Within the block, checkpoints take the time of that size. ranks: of a machine."""
-    writing, open_verified = files._writing, stored_slots.open_verified
+    writing, open_verified = files.writing, stored_slots.open_verified
 
     @contextmanager
-    def write_slowly(path: Path, atomic: bool) -> Iterator[Any]:
+    def write_slowly(path: Path, *arguments: Any) -> Iterator[Any]:
         seconds = (size.gigabytes / _LOCAL_DISK if "rescue" in path.parts else size.upload) * (path.suffix == ".slot")
 
         def write(piece: memoryview) -> int:
             scheduler.sleep(seconds * len(piece) / (_STORED * ranks))
             return file.write(piece)
 
-        with writing(path, atomic) as file:
+        with writing(path, *arguments) as file:
             yield SimpleNamespace(write=write)
 
     def read_slowly(
@@ -80,7 +80,7 @@ def slow_storage(size: Size, ranks: int, scheduler: Scheduler) -> Iterator[None]
         return open_verified(path, expected, allocate, wait)
 
     with (
-        patch.multiple(files, PIECE_BYTES=PIECE, _writing=write_slowly),
+        patch.multiple(files, PIECE_BYTES=PIECE, writing=write_slowly),
         patch.object(stored_slots, "open_verified", read_slowly),
     ):
         yield

@@ -33,7 +33,7 @@ class Storage:
             (files.names_in, partial(self._access, partial(self._names_in, files.names_in), False)),
             (files._entries, partial(self._access, partial(self._entries, files._entries), False)),
             (files.read_metadata, partial(self._access, files.read_metadata, False)),
-            (files._writing, partial(self._access, partial(self._writing, files._writing), True)),
+            (files.writing, partial(self._access, partial(self._writing, files.writing), True)),
         ]
 
     def strike(self, kind: str, machine: Machine | None, until: float) -> None:
@@ -71,10 +71,10 @@ class Storage:
         return {name: size for name, size in sorted(real(folder).items()) if stale is None or name in stale}
 
     @contextmanager
-    def _writing(self, real: Callable[..., Any], path: Path, atomic: bool) -> Iterator[IO[bytes]]:
+    def _writing(self, real: Callable[..., Any], path: Path, *arguments: Any) -> Iterator[IO[bytes]]:
         is_flaky = SHARED in path.parts and self._left("flaky disk") > 0
         flaw = self._scheduler.random.choice(_FLAWS) if is_flaky else ""
-        with real(path, atomic) as file:
+        with real(path, *arguments) as file:
             yield file
             if flaw == "short file":
                 file.truncate(file.tell() // 2)

@@ -13,7 +13,7 @@ from coxless._internal.patching import skipped, wrapped
 from coxless.integrations.crew.job import Job
 from coxless.savepoints.trainers.lightning.packages import stock
 from coxless.storage.objects import Url
-from coxless.training.restart.checkpoints import Checkpoints
+from coxless.training.restart.catalogue import listed
 
 
 class Loggers:
@@ -65,7 +65,7 @@ def _share_version(logger: Any, folder: Path | Url, prefix: str) -> bool:
     is_chosen, version = logger._version is not None, logger.version  # first: a rank names it before it makes a folder
     if isinstance(folder, Path):
         folder.mkdir(parents=True, exist_ok=True)
-    names = [name for name in Checkpoints(folder).names() if name.startswith(prefix)]
+    names = [name for name in listed(folder) if name.startswith(prefix)]
     if not names:
         (folder / f"{prefix}{'chosen' if is_chosen else version}").write_bytes(b"")
     elif (named := min(names).removeprefix(prefix)).isdigit() and not is_chosen:

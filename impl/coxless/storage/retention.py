@@ -5,10 +5,8 @@ waits at a multiple of `--checkpoint-keep-every` while the last permanent one is
 checkpoint, as in an outage, the next checkpoint stays in its place.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
-
-from coxless.savepoints.checkpoints.manifest import Manifest, Saved
 
 KEEP = 3
 
@@ -34,16 +32,22 @@ class Retention(NamedTuple):
         first = {step // self.period: step for step in sorted(steps, reverse=True) if step >= self.period}
         return set(first.values())
 
-    def survivors(self, whole: Sequence[Manifest], permanent: Iterable[int]) -> set[Saved]:
-        """Those of these checkpoints that stay. whole: the newest first. permanent: steps."""
-        by_step: dict[int, Saved] = {}
-        for each in whole:
-            by_step.setdefault(each.saved.step, each.saved)
-        sound = [saved for step, saved in by_step.items() if step < (self.drifted_at or 0)][:1]
-        for_good = [by_step[step] for step in permanent if step in by_step]
-        return {*list(by_step.values())[: self.keep], least_diverged(whole), *sound, *for_good}
+    def survivors[T](self, whole: Mapping[T, int], permanent: Iterable[int] = ()) -> set[T]:
+        """Those of these checkpoints that stay, besides the `least_diverged` one.
+
+        whole: their steps, the newest first. permanent: steps.
+        """
+        by_step = {step: each for each, step in reversed([*whole.items()])}
+        steps = sorted(by_step, reverse=True)
+        sound = [step for step in steps if step < (self.drifted_at or 0)][:1]
+        return {by_step[step] for step in (*steps[: self.keep], *sound, *permanent) if step in by_step}
 
 
-def least_diverged(whole: Sequence[Manifest]) -> Saved:
-    """The first of the checkpoints with the fewest NaNs and infinities."""
-    return min(whole, key=lambda each: each.non_finite).saved
+def least_diverged[T](whole: Iterable[tuple[T, tuple[int, int]]]) -> T:
+    """The first of the checkpoints with the fewest NaNs and infinities. It reads no counts beyond a finite one."""
+    seen: list[tuple[tuple[int, int], int, T]] = []
+    for each, counts in whole:
+        seen.append((counts, len(seen), each))
+        if not any(counts):
+            break
+    return min(seen)[2]
