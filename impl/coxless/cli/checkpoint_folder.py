@@ -1,5 +1,6 @@
 """Early checks of the `--checkpoint` folder: an unsafe mount, or a path one level above or below the checkpoints."""
 
+import re
 import shlex
 from contextlib import suppress
 from functools import partial
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
 _LIMIT = 1.0
 """Seconds for the look: a mount that hangs must not delay the start."""
 _NAMES = ("savepoint-[0-9]*", "position-[0-9]*")
+SAVEPOINTS, DATA_PARALLEL = r"savepoint-\d{9,}", r"(set-aside-\d+-)?position-\d+\.pt|shard-\d+-of-\d+"
 
 
 def refuse_unfit(folder: Path | Url, *, allow_delayed_writes: bool) -> None:
@@ -51,15 +53,18 @@ def hint_about(folder: Path) -> str | None:
     )
 
 
-def is_of_data_parallel(folder: Path | Url) -> bool:
-    """Whether a folder is seen to have checkpoints of `DataParallel`, and none of savepoints."""
+def kinds_in(folder: Path | Url) -> set[str]:
+    """Which of `SAVEPOINTS` and `DATA_PARALLEL` have checkpoints in a folder, by the files' names. Raises OSError."""
     from coxless.storage.files import names_in
 
-    look = Attempt(lambda: {name.partition("-")[0] for name in names_in(folder)})
+    return {kind for name in names_in(folder) for kind in (SAVEPOINTS, DATA_PARALLEL) if re.fullmatch(kind, name)}
+
+
+def is_of_data_parallel(folder: Path | Url) -> bool:
+    """Whether a folder is seen to have checkpoints of `DataParallel` alone."""
+    look = Attempt(partial(kinds_in, folder))
     with suppress(OSError):
-        return (
-            look.ended(10 * _LIMIT) and bool(look.result() & {"position", "shard"}) and "savepoint" not in look.result()
-        )
+        return look.ended(10 * _LIMIT) and look.result() == {DATA_PARALLEL}
     return False
 
 

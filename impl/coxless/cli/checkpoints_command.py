@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from coxless.cli.checkpoint_folder import DATA_PARALLEL, SAVEPOINTS, kinds_in
 from coxless.errors import CoxlessError
 from coxless.protocol.text import printable
 
@@ -29,11 +30,13 @@ def checkpoints(folder: str, quick: bool) -> None:
     The command only reads, so a job may be using the folder. Give a step or a name to `coxless run --resume-from` to
     roll back, or to `coxless export --step`.
     """
-    with _reading(folder) as (place, has_savepoints):
-        from coxless.training.restart import export
+    entries = []
+    with _reading(folder) as (place, kinds):
+        if DATA_PARALLEL in kinds:
+            from coxless.training.restart import export
 
-        entries = export.entries(place, quick=quick, may_resume=not has_savepoints)
-        if has_savepoints:
+            entries += export.entries(place, quick=quick, may_resume=SAVEPOINTS not in kinds)
+        if SAVEPOINTS in kinds:
             from coxless.savepoints.checkpoints import listing
 
             entries += listing.entries(place, verify=not quick)
@@ -78,10 +81,10 @@ def export(folder: str, output: str, step: str, kind: str) -> None:
         raise click.UsageError(printable(f"OUTPUT is {output.partition('://')[0]!r}: give a folder on this machine"))
     if earlier := sorted([*target.glob("model*.safetensors*"), *target.glob("*.distcp")]):
         raise click.UsageError(printable(f"{earlier[0]} exists: delete that export, or give another folder"))
-    with _reading(folder) as (place, has_savepoints):
+    with _reading(folder) as (place, kinds):
         from coxless.storage import exports
 
-        if has_savepoints:
+        if SAVEPOINTS in kinds:
             from coxless.savepoints.checkpoints.export import weights_of
 
             name, weights = weights_of(place, step)
@@ -132,11 +135,9 @@ def _state_of(place: Place, request: str, *, whole: bool) -> tuple[str, Mapping[
 
 
 @contextmanager
-def _reading(folder: str) -> Iterator[tuple[Place, bool]]:
-    """Yield the folder, and whether it has checkpoints of savepoints. An error in the block becomes one line."""
-    from coxless.storage import files
+def _reading(folder: str) -> Iterator[tuple[Place, set[str]]]:
+    """Yield the folder and its `kinds_in`. An error in the block becomes one line."""
     from coxless.storage.objects import locate
-    from coxless.storage.recognition import STEP
 
     try:
         place = locate(folder)
@@ -144,7 +145,7 @@ def _reading(folder: str) -> Iterator[tuple[Place, bool]]:
         raise click.UsageError(str(error)) from None
     place = place.expanduser() if isinstance(place, Path) else place
     try:
-        yield place, any(map(STEP.fullmatch, files.names_in(place)))
+        yield place, kinds_in(place)
     except OSError as error:
         raise click.UsageError(printable(f"{place} cannot be read: {error}. Give a job's --checkpoint")) from None
     except CoxlessError as error:

@@ -23,8 +23,8 @@ _ALIGNMENT = {"save.storage_alignment": 64}
 
 
 def save(value: object, file: Any) -> None:
-    """Write a tree as `torch.save` does. The file needs only `write` and `flush`."""
-    with config.patch(_ALIGNMENT):
+    """Write a tree as `torch.save` does, without the zip file's CRCs. The file needs only `write` and `flush`."""
+    with config.patch(_ALIGNMENT | {"save.compute_crc32": False}):  # torch ignores them, and they take most of its time
         torch.save(_converted(value, _thawed), file)
 
 

@@ -28,7 +28,7 @@ from coxless.training.restart.checkpoint_file import Tree
 from coxless.training.restart.frozen import with_base
 from coxless.training.restart.mount import SLOW, doing
 from coxless.training.restart.places import as_outage, names_in
-from coxless.training.restart.resharding import merged
+from coxless.training.restart.resharding import mark_of
 
 FILE = re.compile(r"((?:set-aside-\d+-)?position-(\d{9,}))\.(pt|json)")
 _SHARD = re.compile(r"shard-(\d{1,6})-of-([1-9]\d{0,5})")
@@ -75,9 +75,12 @@ class Checkpoint(NamedTuple):
         """Return the folder of each of its files."""
         return [folder_of_shard(self.root, index, self.size) for index in range(self.size or 1)]
 
-    def whole(self, *, strict: bool = False, quick: bool = False) -> Tree:
-        """Return the outline of its whole state. See `merged` and `outline` for the options and the errors."""
-        return merged([with_base(each, f"{self.name}.pt", quick=quick) for each in self.folders()], strict=strict)
+    def shards(self, *, quick: bool = False) -> list[Tree]:
+        """Return the outline of each of its files. Raises as `outline` does, also if they do not belong together."""
+        shards = [with_base(each, f"{self.name}.pt", quick=quick) for each in self.folders()]
+        if self.size and any(mark_of(each) != mark_of(shards[0]) for each in shards):
+            raise ValueError("its shards are of different updates")
+        return shards
 
 
 class Catalogue:

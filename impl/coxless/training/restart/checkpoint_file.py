@@ -4,7 +4,7 @@
 anew, before `read` fetches only the bytes that it needs.
 
 Format:
-    A file is a `torch.save` of a dictionary. Besides the training state it has these entries:
+    A file is a `torch.save` of a dictionary, without the CRCs of a zip file. Besides the training state it has:
 
     - `format`: 2. Up to release 0.8.0 it is 1, with only a `digest` that covers each tensor's SHA-256.
     - `checksums`: for each tensor, in the file's order, the XXH3 of each row-major piece of at most 8 MiB.

@@ -156,7 +156,7 @@ class Checkpoints(CheckpointFolder):
         catalogue = Catalogue(self.root, listing=fresh_names_in)
         if catalogue.is_pending(self._request):
             target = self._resumable(catalogue)[0]
-            if damage := unless_damaged(lambda: verify(target.whole()))[1]:
+            if damage := unless_damaged(lambda: verify(target.shards()))[1]:
                 raise rollbacks.refusal(self._request, self.root, f"that checkpoint is damaged ({damage})")
             self.record(catalogue.roll_back(self._request, job.name, target), self.root)
             self.warn(f"rolling back to step {target.position}. The later checkpoints stay, and are set aside")
@@ -465,7 +465,9 @@ class Checkpoints(CheckpointFolder):
 
     def _load(self, checkpoint: Checkpoint, trains: Words, began: Words | None) -> Tree:
         own = checkpoint.size == self._shard[1] and with_base(self.path, f"{checkpoint.name}.pt")
-        saved = own if own and self._fits(own) else checkpoint.whole(strict=True)
+        # A script that has begun alike has the same layout, even if it has changed its model since.
+        fits = own and ((began and own.get("set_up", {}).get(BEGAN) == began) or self._fits(own))
+        saved = own if own and fits else resharding.merged(checkpoint.shards(), strict=True)
         record = saved.get("set_up", {})
         if saved is not own:
             saved["trains"] = resharding.in_terms_of(trains, saved["trains"])

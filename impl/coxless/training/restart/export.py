@@ -16,9 +16,8 @@ from coxless.storage.objects import locate
 from coxless.storage.recognition import FROZEN
 from coxless.training.restart.catalogue import Catalogue, Checkpoint
 from coxless.training.restart.checkpoint_file import Tree, leaves, read, unless_damaged, verify
-from coxless.training.restart.frozen import with_base
 from coxless.training.restart.non_finite import non_finite
-from coxless.training.restart.resharding import SHARD, key_of, mark_of, optimizers_in
+from coxless.training.restart.resharding import key_of, merged, optimizers_in
 
 logger = logging.getLogger(__name__)
 
@@ -48,7 +47,7 @@ def choose[T](folder: Place, request: str, use: Callable[[Tree], T]) -> tuple[Ch
     """
 
     def attempt(checkpoint: Checkpoint) -> tuple[Checkpoint, T]:
-        state = checkpoint.whole()
+        state = merged(checkpoint.shards())
         weights = {part: state[part] for part in ("model", "trained") if part in state}
         if not request and (state.get("non_finite") or non_finite(read(weights)))[0]:
             raise ValueError("it has NaN weights")
@@ -114,9 +113,7 @@ def entries(folder: Place, *, quick: bool, may_resume: bool = True) -> list[Entr
 
 def _examine(checkpoint: Checkpoint, verified: set[Place], *, quick: bool) -> list[str]:
     """Verify a checkpoint, and return its notes. `verified` has the bases that need no second look."""
-    shards = [with_base(each, f"{checkpoint.name}.pt", quick=quick) for each in checkpoint.folders()]
-    if any(SHARD in each and mark_of(each) != mark_of(shards[0]) for each in shards):
-        raise ValueError("its shards are of different updates")
+    shards = checkpoint.shards(quick=quick)
     tensors = leaves(shards)
     frozen = [each for each in tensors if each.blocks[0].path.name != f"{checkpoint.name}.pt"]
     if not quick:

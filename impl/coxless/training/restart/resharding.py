@@ -128,8 +128,6 @@ def merged(shards: Sequence[Tree], *, strict: bool = False) -> Tree:
     state = shards[0]
     if SHARD not in state:
         return state
-    if any(mark_of(each) != mark_of(state) for each in shards):
-        raise ValueError("its shards are of different updates")
     cuts = [_cuts_in(each, each[SHARD]) for each in shards]
     if any(each.keys() != cuts[0].keys() for each in cuts):
         raise ValueError("its shards are of different layouts")
