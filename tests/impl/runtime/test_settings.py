@@ -29,7 +29,7 @@ def settings(*flags, **variables):
         ("SAVEPOINT_EVERY", ["1", "2", "9" * 15], ["0", "x", "1" * 16]),
         ("EXACT", ["0", "1"], ["2"]),
         ("STATE", ["inferred", "explicit"], ["all"]),
-        ("RESUME_FROM", [], ["last", "12"]),
+        ("RESUME_FROM", ["12", "set-aside-1-position-000000012.pt:again"], ["last", "position-12"]),
     ],
 )
 def test_a_value_beyond_the_limits_is_refused_by_its_name(name, good, bad):

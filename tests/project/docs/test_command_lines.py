@@ -43,6 +43,7 @@ WORK = {
     "serve": ["coxless.stores.server.serve"],
     "status": [f"coxless.cli.crew_status.command.{each}" for each in ("status", "print_keys")],
     "checkpoints": ["coxless.storage.objects.locate"],
+    "export": ["coxless.storage.objects.locate"],
     "check": ["coxless_model.cli.commands.explore", "coxless_model.cli.commands.simulate"],
     "mutants": ["coxless_model.cli.commands.check_mutant"],
     "trace": ["coxless_model.runs.corpus.entries", "coxless_model.cli.commands.named_traces"],

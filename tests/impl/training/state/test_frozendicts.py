@@ -1,15 +1,14 @@
 """A frozendict in the state stays one, at any depth."""
 
-import io
 
 import pytest
 import torch
 
-from coxless._internal.pytorch import serialization
 from coxless._internal.state.originals import Originals
 from coxless._internal.state.placement import moved
 from coxless._internal.state.values import KeptValues, Values
 from coxless.training import pack, unpack
+from coxless.training.restart import checkpoint_file
 from coxless.training.state.transfer import digest_of
 from tests.impl.training.joining import TOTAL, learn, with_a_joiner
 from tests.impl.training.ranks import build
@@ -89,9 +88,10 @@ def test_it_is_refused_as_a_value_of_a_savepoint_which_would_give_a_dict():
         Values().held = [nested(3)]
 
 
-def test_its_file_opens_with_plain_torch_and_has_the_same_digest_there():
-    serialization.save(nested(3), file := io.BytesIO())
-    plain, loaded = (load(io.BytesIO(file.getvalue())) for load in (torch.load, serialization.load))
+def test_its_file_opens_with_plain_torch_and_has_the_same_digest_there(tmp_path):
+    with (path := tmp_path / "file").open("wb") as file:
+        checkpoint_file.write({"kept": nested(3)}, file, path.name)
+    plain, loaded = torch.load(path)["kept"], checkpoint_file.read(checkpoint_file.outline(path))["kept"]
     assert spelt_out(loaded) == spelt_out(nested(3))
     torch.testing.assert_close(plain, nested(3, dict), rtol=0, atol=0)
     assert digest_of(plain) == digest_of(loaded) == digest_of(nested(3, dict))

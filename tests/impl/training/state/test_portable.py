@@ -127,7 +127,7 @@ def test_the_state_that_is_kept_after_a_loop_keeps_its_ties():
 def test_a_file_selects_only_among_loaded_subclasses_of_tensor():
     serialization.save({"weight": coded((2,))}, file := io.BytesIO())
     file.seek(0)
-    saved = serialization.load(file)
+    saved = torch.load(file)
     assert digest_of(saved) == digest_of({"weight": coded((2,))})
     saved["weight"]["(subclass)"] = ["os", "system"]
     with pytest.raises(StateMismatchError, match=r"os\.system, a class that this script has not loaded"):

@@ -99,7 +99,7 @@ class Saved(NamedTuple):
         parts = {name: flat(state.get(name) or {}, name) for name in names}
         if shard := state.get("shard"):
             del parts["optimizer"], parts["registered"]  # their shards are compared when a job resumes from them
-            for name, (shape, _) in shard["cuts"].items():
+            for name, (shape, *_) in shard["cuts"].items():
                 parts["model"][f"model.{name}"] = _placed(state["model"][name], shape, shard["index"], shard["size"])
         return cls(state["position"], parts)
 
