@@ -2,6 +2,7 @@
 
 import logging
 import os
+import signal
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -56,7 +57,6 @@ def checkpoints(folder: str, quick: bool) -> None:
 @click.argument("output")
 @click.option(
     "--step",
-    default="",
     metavar="STEP",
     help="A step or a name that `coxless checkpoints` lists.  [default: the newest undamaged one without NaN]",
 )
@@ -67,18 +67,21 @@ def checkpoints(folder: str, quick: bool) -> None:
     default="safetensors",
     show_default=True,
     help="safetensors: the weights, in files of at most 5 GB, named as a model hub does. dcp: for "
-    "torch.distributed.checkpoint, with the keys model and, of DataParallel, optimizer, scheduler and position. "
-    "dcp-weights: that format with the model's own keys alone.",
+    "torch.distributed.checkpoint, with the keys model and, of DataParallel, optimizer, scheduler, position and "
+    "registered. dcp-weights: that format with the model's own keys alone.",
 )
-def export(folder: str, output: str, step: str, kind: str) -> None:
+def export(folder: str, output: str, step: str | None, kind: str) -> None:
     """Export a checkpoint in FOLDER, a path or a URL, to the local folder OUTPUT, for tools that do not know coxless.
 
     Shards are merged, and frozen weights are included. OUTPUT may hold other files, such as a config.json, but no
     earlier export. The command only reads FOLDER, so a job may be using it.
     """
     target = Path(output).expanduser()
-    if "://" in output or target.suffix in (".safetensors", ".pt") or os.path.isfile(target):
-        raise click.UsageError(printable(f"OUTPUT is {output.partition('://')[0]!r}: give a folder on this machine"))
+    if step == "":
+        raise click.UsageError("--step is empty: give a step, or leave it out for the newest checkpoint")
+    if not output or "://" in output or target.suffix in (".safetensors", ".pt") or os.path.isfile(target):
+        what = "a URL" if "://" in output else repr(output)  # a URL may have credentials
+        raise click.UsageError(printable(f"OUTPUT is {what}: give the path of a folder, in which the files are made"))
     if earlier := sorted([*target.glob("model*.safetensors*"), *target.glob("*.distcp")]):
         raise click.UsageError(printable(f"{earlier[0]} exists: delete that export, or give another folder"))
     with _reading(folder) as (place, kinds):
@@ -87,13 +90,14 @@ def export(folder: str, output: str, step: str, kind: str) -> None:
         if SAVEPOINTS in kinds:
             from coxless.savepoints.checkpoints.export import weights_of
 
-            name, weights = weights_of(place, step)
+            name, weights = weights_of(place, step or "")
             state: Mapping[str, Any] = {"model": weights}
         else:
-            name, state = _state_of(place, step, whole=kind == "dcp")
+            name, state = _state_of(place, step or "", whole=kind == "dcp")
     weights = {key.replace("_orig_mod.", ""): each for key, each in state["model"].items()}  # of torch.compile
     if not weights:
         raise click.ClickException(printable(f"the checkpoint {name} has no weights: its script tracks no module"))
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the partial files go
     try:
         target.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=".partial-", dir=target) as staged:
@@ -105,6 +109,8 @@ def export(folder: str, output: str, step: str, kind: str) -> None:
                 file.replace(target / file.name)
     except (OSError, ValueError, CoxlessError) as error:
         raise click.ClickException(printable(f"{name} cannot be exported to {target}: {error}")) from None
+    finally:
+        signal.signal(signal.SIGTERM, handler)
     click.echo(printable(f"exported {name} to {target}"))
 
 
@@ -138,6 +144,7 @@ def _state_of(place: Place, request: str, *, whole: bool) -> tuple[str, Mapping[
 def _reading(folder: str) -> Iterator[tuple[Place, set[str]]]:
     """Yield the folder and its `kinds_in`. An error in the block becomes one line."""
     from coxless.storage.objects import locate
+    from coxless.storage.requirements import refuse_part
 
     try:
         place = locate(folder)
@@ -145,9 +152,11 @@ def _reading(folder: str) -> Iterator[tuple[Place, set[str]]]:
         raise click.UsageError(str(error)) from None
     place = place.expanduser() if isinstance(place, Path) else place
     try:
+        if not (isinstance(place, Path) and any(place.glob("savepoint-*"))):  # up to 0.5.0 a job could train anywhere
+            refuse_part(place)
         yield place, kinds_in(place)
     except OSError as error:
-        raise click.UsageError(printable(f"{place} cannot be read: {error}. Give a job's --checkpoint")) from None
+        raise click.UsageError(printable(f"{place} cannot be read: {error}. Give a job's checkpoint folder")) from None
     except CoxlessError as error:
         raise click.ClickException(printable(str(error))) from None
 

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 from torch.distributed import checkpoint as dcp
@@ -39,7 +40,13 @@ def write_safetensors(weights: Mapping[str, LazyTensor], folder: Path) -> None:
     homes: dict[str, str] = {}
     for number, keys in enumerate(groups, 1):
         name = f"model{f'-{number:05d}-of-{len(groups):05d}' * (len(groups) > 1)}.safetensors"
-        save_file({key: weights[key].read().contiguous() for key in keys}, folder / name, {"format": "pt"})
+        (path := folder / name).touch()
+        mode = path.stat().st_mode  # of the umask: safetensors would let only its owner read the file
+        try:
+            save_file({key: weights[key].read().contiguous() for key in keys}, path, {"format": "pt"})
+        except SafetensorError as error:
+            raise OSError(str(error)) from None
+        path.chmod(mode)
         homes |= dict.fromkeys(keys, name)
     if len(groups) > 1:
         index = {"metadata": {"total_size": sum(sizes.values())}, "weight_map": homes}

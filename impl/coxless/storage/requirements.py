@@ -13,12 +13,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from coxless.errors import CheckpointError
+from coxless.protocol.text import printable
 from coxless.storage import disks, files
 from coxless.storage.buckets import NoBucketError
 from coxless.storage.files import Place
 from coxless.storage.recognition import MANIFEST, STEP, folder_of_step, step_in_manifest
 
 _IN_A_CHECKPOINT = re.compile(r"(.*)/savepoint-(\d{1,15})(?:/.*)?")
+_PART = re.compile(
+    r"(.*?)((?:/shard-\d+-of-\d+)?(?:/[\w-]*position-(\d{9,15})(?:\.pt)?|/savepoint-(\d{9,15})(?:/[^/]*)?)?)", re.DOTALL
+)
 
 
 def probe(folder: Place) -> None:
@@ -91,6 +95,15 @@ def refuse_single_checkpoint(folder: Place) -> None:
                     f"{folder} is one checkpoint, and --checkpoint takes the folder of all. To go on from it, move it "
                     f"to FOLDER/{folder_of_step(step)}, and give --checkpoint FOLDER --resume-from {step}"
                 )
+
+
+def refuse_part(folder: Place) -> None:
+    """Raise CheckpointError if a path names a shard's folder or one checkpoint, and not the folder of all."""
+    path = os.path.abspath(folder) if isinstance(folder, Path) else folder.path
+    if (found := _PART.fullmatch(path)) and found[2]:
+        parent = Path(found[1] or "/") if isinstance(folder, Path) else replace(folder, path=found[1])
+        step = f", and choose step {int(found[3] or found[4])}" if found[3] or found[4] else ""
+        raise CheckpointError(printable(f"{folder} is a part of a job's checkpoint folder: give {parent}{step}"))
 
 
 def _is_known_to_have_steps(folder: Place) -> bool:

@@ -1,16 +1,21 @@
 """The record of a checkpoint folder's rollbacks, and the checkpoint that a value of `--resume-from` names."""
 
 import json
+import re
 from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from coxless._internal.codec import typed
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, RefusalError
 from coxless.protocol.text import printable
 from coxless.storage import files
 from coxless.storage.files import Place
 
 ROLLBACKS = "rollbacks.json"
+
+
+class RollbackError(CheckpointError, RefusalError):
+    """The folder has no checkpoint that `--resume-from` could take. A restart would not mend that."""
 
 
 class Rollback(NamedTuple):
@@ -59,6 +64,7 @@ def named(request: str, steps: Mapping[str, int], set_aside: Container[str]) -> 
     `request` is a step or a name, with or without a label. `steps` has the steps by name. Raises ValueError.
     """
     wanted = request.partition(":")[0].rstrip("/").removesuffix(".pt")
+    wanted = re.sub(r".*/(?=savepoint-|position-|set-aside-)", "", wanted)  # as a shell completes it
     wanted = str(int(wanted)) if wanted.isdecimal() else wanted
     found = [name for name, step in steps.items() if wanted in (str(step), name, name.partition("/")[0])]
     if current := [name for name in found if name not in set_aside]:
@@ -74,7 +80,7 @@ def named(request: str, steps: Mapping[str, int], set_aside: Container[str]) -> 
 def refusal(request: str, folder: Place, reason: object) -> CheckpointError:
     """The error for a request that cannot be applied."""
     told = f"--resume-from {request} cannot be resumed from {folder}: {reason}. 'coxless checkpoints' lists them"
-    return CheckpointError(printable(told))
+    return RollbackError(printable(told))
 
 
 def repetition(request: str, history: Sequence[Rollback]) -> str:

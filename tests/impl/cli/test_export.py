@@ -1,8 +1,8 @@
 """`coxless export` writes what safetensors and torch load, and `coxless checkpoints` lists those of DataParallel."""
 
-import errno
 import json
 import os
+import resource
 from functools import partial
 
 import pytest
@@ -24,7 +24,7 @@ from tests.impl.savepoints.checkpoints.conftest import folder, save, slot  # noq
 from tests.impl.savepoints.checkpoints.test_rollbacks import listed
 from tests.impl.savepoints.checkpoints.test_weights import network, sharded
 from tests.impl.training.restart import test_frozen
-from tests.impl.training.restart.test_checkpoints import flipped
+from tests.impl.training.restart.test_checkpoints import flipped, in_child
 from tests.impl.training.sharded import test_folders
 
 pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is .*unavailable or uninitialized")
@@ -133,10 +133,14 @@ def test_of_savepoints_it_passes_over_nan_and_damage_unless_a_step_is_given(fold
     ("arguments", "told"),
     [
         ("absent out", "absent cannot be read"),
-        (". out", "has no whole checkpoint of DataParallel. Give the folder that the job got"),
+        (". out", "has no whole checkpoint of DataParallel: it has other files. Give the job's folder"),
         ("job out --step 7", "has no checkpoint '7': it has whole checkpoints only of the steps 1, 2"),
-        ("job model.safetensors", "give a folder on this machine"),
-        ("job s3://someone:secret@bucket", "OUTPUT is 's3': give a folder on this machine"),
+        ("job model.safetensors", "OUTPUT is 'model.safetensors': give the path of a folder"),
+        ("job s3://someone:secret@bucket", "OUTPUT is a URL"),
+        ("job out --step=", "--step is empty"),
+        ("job/position-000000001.pt out", "/job, and choose step 1"),
+        ("job/savepoint-000000003/1-00000000000a1 out", "/job, and choose step 3"),
+        ("job/shard-0-of-2 out", "is a part of a job's checkpoint folder: give "),
         ("job earlier", "model.safetensors exists: delete that export"),
     ],
 )
@@ -149,14 +153,30 @@ def test_a_mistake_is_one_error_and_writes_nothing(job, monkeypatch, arguments, 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["safetensors", "dcp"])
-def test_a_failed_export_leaves_no_file(job, monkeypatch, kind):
-    def full(*_):
-        raise OSError(errno.ENOSPC, "No space left on device")
+def test_a_failed_export_leaves_no_file(job, kind):
+    def work():
+        resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
+        code, told = export(job, job.parent / "out", "--format", kind)
+        assert code == 1 and "File too large" in told
 
-    monkeypatch.setattr(os, "fsync", full)
-    monkeypatch.setattr(exports, "save_file", lambda *given, write=exports.save_file: (write(*given), full()))
-    code, told = export(job, job.parent / "out", "--format", kind)
-    assert code == 1 and "No space left on device" in told and not [*(job.parent / "out").iterdir()]
+    assert in_child(work) == 0 and not [*(job.parent / "out").iterdir()]
+
+
+def test_others_may_read_an_export_as_they_may_any_new_file(job):
+    (job.parent / "new").touch()
+    assert (exported(job) / "model.safetensors").stat().st_mode == (job.parent / "new").stat().st_mode
+
+
+def test_a_file_that_is_no_checkpoint_of_its_step_is_named_in_plain_words(job):
+    (job / "position-000000002.pt").rename(job / "position-000000009.pt")
+    (job / "position-000000005.pt").touch()
+    torch.save({"model": {}}, job / "position-000000006.pt")
+    assert [row[5] for row in listed(job)[1:]] == [
+        "damaged: position-000000005.pt is cut off, or is no checkpoint",
+        "damaged: position-000000006.pt is cut off, or is no checkpoint",
+        "damaged: it was renamed from position-000000002.pt",
+    ]
+    assert_equal(weights_in(job, "--step", "job/position-000000001.pt"), weights_in(job))
 
 
 def test_the_list_has_step_size_layout_and_what_is_wrong(tmp_path, monkeypatch):
@@ -174,7 +194,7 @@ def test_the_list_has_step_size_layout_and_what_is_wrong(tmp_path, monkeypatch):
             "4",
             "2 shards",
             "position-000000004",
-            "damaged: a tensor in position-000000004.pt does not match its checksum",
+            "damaged: a tensor in shard-1-of-2/position-000000004.pt does not match its checksum",
         ),
         ("5", "2 shards", "position-000000005", "damaged: its shards are of different updates"),
         ("6", "2 shards", "position-000000006", "incomplete: shard 1 is missing"),

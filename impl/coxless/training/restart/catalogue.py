@@ -75,9 +75,15 @@ class Checkpoint(NamedTuple):
         """Return the folder of each of its files."""
         return [folder_of_shard(self.root, index, self.size) for index in range(self.size or 1)]
 
+    def file_in(self, folder: Place, *, quick: bool = False) -> Tree:
+        """Return the outline of its file in one of its `folders`, with the frozen weights. Raises as `outline` does."""
+        if (saved := with_base(folder, f"{self.name}.pt", quick=quick))["position"] != self.position:
+            raise ValueError(f"it was renamed from {name_of(saved['position'])}.pt")
+        return saved
+
     def shards(self, *, quick: bool = False) -> list[Tree]:
         """Return the outline of each of its files. Raises as `outline` does, also if they do not belong together."""
-        shards = [with_base(each, f"{self.name}.pt", quick=quick) for each in self.folders()]
+        shards = [self.file_in(each, quick=quick) for each in self.folders()]
         if self.size and any(mark_of(each) != mark_of(shards[0]) for each in shards):
             raise ValueError("its shards are of different updates")
         return shards

@@ -14,6 +14,7 @@ Format:
 
 import hashlib
 import math
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -123,8 +124,14 @@ def outline(path: Place, *, quick: bool = False) -> Tree:
         return Stored(like.dtype, tuple(like.shape), (blocks[-1],))
 
     with _opened(path) as file:
-        saved: Tree = serialization.mapped(serialization.load_without_data(file), Tensor, stored)
-        if saved["format"] > FORMAT:
+        try:
+            saved: Tree = serialization.mapped(serialization.load_without_data(file), Tensor, stored)
+            is_newer = saved["format"] > FORMAT
+        except MemoryError:
+            raise
+        except Exception as error:  # torch's own text would advise to unpickle the file
+            raise ValueError(f"{_named(path)} is cut off, or is no checkpoint") from error
+        if is_newer:
             raise CheckpointError(
                 f"a later version of coxless has written {path} (format {saved['format']}; this version reads formats "
                 f"up to {FORMAT}). Install that version, or give another folder"
@@ -139,7 +146,7 @@ def outline(path: Place, *, quick: bool = False) -> Tree:
             hashes = [_sha256(file, each) for each in blocks]
     shapes = serialization.mapped(saved, Stored, lambda each: _empty((), each.dtype).expand(each.shape))
     if digest_of({name: each for name, each in shapes.items() if name != "digest"}, hashes) != saved["digest"]:
-        raise ValueError("its contents do not match its digest")
+        raise ValueError(f"{_named(path)} does not match its digest")
     saved.pop("checksums", None)
     return saved
 
@@ -190,7 +197,7 @@ def _read_into(tensors: Mapping[Stored, Tensor | None]) -> None:
                         target = None if tensor is None else tensor[_slices(part)]
                         came = _fetch(file, block, piece, target if part == piece else None)
                         if checksum(came) != expected:
-                            raise ValueError(f"a tensor in {path.name} does not match its checksum")
+                            raise ValueError(f"a tensor in {_named(path)} does not match its checksum")
                         if target is not None and came is not target:
                             target.copy_(came[_slices(_shifted(part, (-each.start for each in piece)))])
 
@@ -206,7 +213,7 @@ def _fetch(file: InPieces, block: Block, box: Box, room: Tensor | None = None) -
         flat = room
     file.seek(block.start + first * block.dtype.itemsize)
     if file.readinto(memoryview(memory_of(flat)).cast("B")) != flat.nbytes:
-        raise ValueError(f"{block.path.name} is cut off")
+        raise ValueError(f"{_named(block.path)} is cut off")
     room = room.conj() if block.is_conj else room
     return -room if block.is_neg else room
 
@@ -239,6 +246,11 @@ def unless_damaged[T](work: Callable[[], T]) -> tuple[T | None, str]:
 def overlap(one: Box, other: Box) -> Box:
     """Return the indices that are in both. A range in it is empty if there are none."""
     return tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(one, other, strict=True))
+
+
+def _named(path: Place) -> str:
+    """The name of a file, with that of its shard's folder."""
+    return re.sub(r".*?/(shard-\d+-of-\d+/)?(frozen/)?([^/]*)$", r"\1\2\3", f"/{path}", flags=re.DOTALL)
 
 
 def _shifted(box: Box, offsets: Iterable[int]) -> Box:

@@ -16,7 +16,7 @@ from coxless._internal.pytorch import serialization
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.storage import files, rollbacks
+from coxless.storage import files, requirements, rollbacks
 from coxless.storage.folder import CheckpointFolder
 from coxless.storage.objects import Url, locate
 from coxless.storage.ownership import Owner
@@ -25,7 +25,7 @@ from coxless.storage.retention import KEEP, least_diverged
 from coxless.training.restart import checkpoint_file, resharding
 from coxless.training.restart.catalogue import FILE, Catalogue, Checkpoint, folder_of_shard, listed, name_of, shards_in
 from coxless.training.restart.checkpoint_file import Tree, outline, read, unless_damaged, verify
-from coxless.training.restart.frozen import Bases, with_base
+from coxless.training.restart.frozen import Bases
 from coxless.training.restart.lease import FolderLease, Job
 from coxless.training.restart.mount import COMPUTING, SLOW, Errand, doing
 from coxless.training.restart.non_finite import NonFinite, non_finite
@@ -159,7 +159,7 @@ class Checkpoints(CheckpointFolder):
             if damage := unless_damaged(lambda: verify(target.shards()))[1]:
                 raise rollbacks.refusal(self._request, self.root, f"that checkpoint is damaged ({damage})")
             self.record(catalogue.roll_back(self._request, job.name, target), self.root)
-            self.warn(f"rolling back to step {target.position}. The later checkpoints stay, and are set aside")
+            self.warn(f"rolling back to step {target.position}. The checkpoints that would win over it are set aside")
         elif is_new:
             self.warn(rollbacks.repetition(self._request, catalogue.history))
         self._request = ""
@@ -171,6 +171,8 @@ class Checkpoints(CheckpointFolder):
 
     def _check_once(self) -> None:
         if not self._is_checked:
+            if self.root.name.startswith("shard-"):
+                requirements.refuse_part(self.root)
             doing("looking at its mount")
             self.allow_delayed_writes = Settings().allow_delayed_writes()
             self._warning = self.check_mount()
@@ -458,13 +460,13 @@ class Checkpoints(CheckpointFolder):
         if beyond < 0 and (failed or (catalogue.set_aside and below == math.inf)):
             failed = failed or "a rollback has set them aside, so choose one with --resume-from"
             raise CheckpointError(
-                f"no checkpoint in {self.root} can be read: {failed}. To begin the training again, delete them or "
-                "give another folder"
+                f"no checkpoint in {self.root} can be read: {failed}. Copy back what is missing, such as {FROZEN}/ "
+                "or a shard. To begin the training again, delete them or give another folder"
             )
         return None
 
     def _load(self, checkpoint: Checkpoint, trains: Words, began: Words | None) -> Tree:
-        own = checkpoint.size == self._shard[1] and with_base(self.path, f"{checkpoint.name}.pt")
+        own = checkpoint.size == self._shard[1] and checkpoint.file_in(self.path)
         # A script that has begun alike has the same layout, even if it has changed its model since.
         fits = own and ((began and own.get("set_up", {}).get(BEGAN) == began) or self._fits(own))
         saved = own if own and fits else resharding.merged(checkpoint.shards(), strict=True)

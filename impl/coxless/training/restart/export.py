@@ -9,11 +9,11 @@ from typing import Any
 from coxless._internal.pytorch.serialization import with_subclasses
 from coxless.errors import CheckpointError, CoxlessError
 from coxless.protocol.text import printable
-from coxless.storage import files, rollbacks
+from coxless.storage import files, requirements, rollbacks
 from coxless.storage.files import Place
 from coxless.storage.listing import Entry, time_of
 from coxless.storage.objects import locate
-from coxless.storage.recognition import FROZEN
+from coxless.storage.recognition import FROZEN, STEP
 from coxless.training.restart.catalogue import Catalogue, Checkpoint
 from coxless.training.restart.checkpoint_file import Tree, leaves, read, unless_damaged, verify
 from coxless.training.restart.non_finite import non_finite
@@ -53,8 +53,9 @@ def choose[T](folder: Place, request: str, use: Callable[[Tree], T]) -> tuple[Ch
             raise ValueError("it has NaN weights")
         return checkpoint, use(state)
 
+    requirements.refuse_part(folder)
     try:
-        candidates = Catalogue(folder).resumable(request)
+        candidates = (catalogue := Catalogue(folder)).resumable(request)
     except ValueError as error:
         raise CheckpointError(printable(f"{folder} has no checkpoint {request!r}: {error}")) from None
     damage = ""
@@ -64,11 +65,13 @@ def choose[T](folder: Place, request: str, use: Callable[[Tree], T]) -> tuple[Ch
             return found
         if each != candidates[-1]:
             logger.warning("%s", printable(f"the checkpoint {each} is passed over: {damage}"))
-    told = f"{folder} has no whole checkpoint{f' {request!r}' * bool(request)} of DataParallel"
-    way_out = (
-        "'coxless checkpoints' lists what is there" if damage else "Give the folder that the job got as checkpoint"
-    )
-    raise CheckpointError(printable(f"{told}{damage and f' ({damage})'}. {way_out}"))
+    if damage:
+        way_out = f"{damage}. Copy back what is missing, such as {FROZEN}/ or a shard, or choose another checkpoint"
+    elif any(map(STEP.fullmatch, catalogue.names)):
+        way_out = "it has savepoints, which 'coxless export' reads"
+    else:
+        way_out = f"it {'has other files' if catalogue.names else 'is missing or empty'}. Give the job's folder"
+    raise CheckpointError(printable(f"{folder} has no whole checkpoint of DataParallel: {way_out}"))
 
 
 def as_in_torch(state: Tree) -> Tree:

@@ -69,7 +69,7 @@ def test_a_damaged_base_stops_a_resume_and_the_next_write_does_not_rely_on_it(tm
     write(tmp_path, 1)
     (base,) = (tmp_path / "frozen").iterdir()
     base.write_bytes(flipped(base.read_bytes(), BASE.nbytes // 2))
-    with pytest.raises(CheckpointError, match=f"a tensor in {base.name} does not match its checksum"):
+    with pytest.raises(CheckpointError, match=f"a tensor in frozen/{base.name} does not match its checksum"):
         Checkpoints(tmp_path).furthest({})
     write(tmp_path, 2)
     assert "are damaged, and are written again" in caplog.text

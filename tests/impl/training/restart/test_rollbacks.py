@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from coxless.errors import CheckpointError
+from coxless.errors import CheckpointError, RefusalError
 from coxless.storage import files
 from coxless.training import DataParallel, whole_weights
 from coxless.training.restart.checkpoints import Checkpoints
@@ -84,7 +84,7 @@ def test_a_rollback_that_is_cut_short_is_finished_by_the_next_launch(launch, tmp
 def test_a_request_that_cannot_be_applied_changes_nothing(launch, tmp_path, request_, told):
     launch(tmp_path, writes=[10, 20])
     (tmp_path / "position-000000010.pt").write_bytes(b"")
-    with pytest.raises(CheckpointError, match=f"--resume-from {request_} cannot be resumed from .*{told}"):
+    with pytest.raises(RefusalError, match=f"--resume-from {request_} cannot be resumed from .*{told}"):
         launch(tmp_path, request_)
     assert launch(tmp_path) == (20, 1)
 

@@ -1,6 +1,5 @@
 """A frozendict in the state stays one, at any depth."""
 
-
 import pytest
 import torch
 
