@@ -13,9 +13,9 @@ CLUSTERS = Cluster(3), Cluster(3, launcher=False), Cluster(3, handler=True), TWO
 FOLDERS = (), ("checkpoints",)
 
 
-def stops(*faults, clusters=CLUSTERS):
+def stops(*faults, clusters=CLUSTERS, folders=FOLDERS):
     loops = Loop(4, faults=faults), Loop(2)
-    programs = (program(*loops, features=each, cluster=where, every=100) for where in clusters for each in FOLDERS)
+    programs = (program(*loops, features=each, cluster=where, every=100) for where in clusters for each in folders)
     return [verdict.faults.total() for verdict in all_survive(*programs)]
 
 
@@ -28,7 +28,9 @@ def test_a_stop_saves_the_state_although_the_machine_of_the_writer_has_just_vani
     lost = Injection("lose machine", 0, step=2, line=0, at="line", after=0, lasts=NEVER)
     stop = IN_A_STEP._replace(rank=2, at="store", after=2)  # while it waits for the writer
     assert stops(lost, stop, clusters=[Cluster(3)]) == [2, 2]
-    assert stops(lost._replace(kind="die"), stop._replace(after=6), clusters=[TWO_REPLICAS]) == [2, 2]
+    for after, folder in zip((6, 16), FOLDERS, strict=True):  # the first store commands after the death
+        faults = lost._replace(kind="die"), stop._replace(after=after)
+        assert stops(*faults, clusters=[TWO_REPLICAS], folders=[folder]) == [2]
 
 
 def test_the_checkpoint_of_a_break_is_written_although_its_writer_is_killed_in_a_slow_write():
