@@ -12,6 +12,7 @@ from coxless_traces.cli import replay_command
 from coxless_traces.conformance.processes import run
 from coxless_traces.conformance.processes.plan import plan
 from coxless_traces.conformance.protocol.lockstep import in_this_process
+from tests.conformance.protocol.printed import assert_replays
 
 
 @pytest.fixture
@@ -79,11 +80,12 @@ def test_a_replay_that_passes_prints_nothing_of_its_kills(library, capsys):
     assert capsys.readouterr().out == ""
 
 
+def without_the_kill(system, trace):
+    return {step: event for step, event in plan(system, trace).items() if not isinstance(event, run.Kill)}
+
+
 @pytest.mark.processes
 def test_other_participants_than_the_model_s_are_a_difference(library, monkeypatch, tmp_path):
-    def without_the_kill(system, trace):
-        return {step: event for step, event in plan(system, trace).items() if not isinstance(event, run.Kill)}
-
     monkeypatch.setattr(run, "plan", without_the_kill)
     scenario = Scenario(2, output=tmp_path).advance()
     assert library.replay(scenario, processes=True) == len(scenario.states) - 1
@@ -92,6 +94,16 @@ def test_other_participants_than_the_model_s_are_a_difference(library, monkeypat
     assert "model    iteration 2: participants [0]," in str(caught.value)
     assert "library  iteration 2: participants [0, 1]," in str(caught.value)
     assert caught.value.path.parent == tmp_path
+    assert "coxless replay --processes " in str(caught.value)
+
+
+@pytest.mark.long
+@pytest.mark.processes
+def test_the_printed_command_shows_a_difference_of_real_processes_again(library, monkeypatch, tmp_path):
+    monkeypatch.setattr(run, "plan", without_the_kill)
+    with pytest.raises(CounterexampleError) as caught:
+        library.replay(Scenario(2, output=tmp_path).advance().crash(1).advance(2), processes=True)
+    assert_replays(str(caught.value), monkeypatch)
 
 
 @pytest.mark.parametrize(

@@ -35,6 +35,8 @@ FORMAT = "https://apalache-mc.org/docs/adr/015adr-trace.html"
 NONE: Mapping[str, Any] = {"tag": "Nothing", "value": {}}
 OLD_NONE: Mapping[str, Any] = {"tag": "None", "value": {"#tup": []}}
 """How version 1 encodes None. It tells versions 1 and 2 apart, whose files do not name their version."""
+OF_ONE_RANK = "coxless one-rank trace 1"
+"""The `format` of a file with the replies or the calls of a single rank, which is no run of a model."""
 LARGEST = 2**53 - 1
 ACTION = ("rank", "name", "op", "result", "note")
 _LATER_GUARDS = ("renew_again", "clean_up_overruled")
@@ -210,6 +212,8 @@ def loads(text: str, name: str = "trace") -> TraceFile:
     except files.Unreadable as error:
         raise CorruptTrace(f"{name}: {error}") from None
     take = _Reader(name)
+    if isinstance(whole, dict) and whole.get("format") == OF_ONE_RANK:
+        take.wrong("is a trace of one rank, and no run of a model: only `coxless replay FILE` opens it")
     meta = take.field(whole, "#meta", dict, "the file")
     version = meta.get("coxless-format", version)
     if type(version) is not int or version not in formats.SHAPES:

@@ -56,8 +56,9 @@ def why_unreadable(path: Path) -> str:
 def trace_file(system: System, failure: Failure, origin: str) -> itf.TraceFile:
     """Build the trace file of a failure. `origin` is a sentence that says how the failure was found."""
     wrong = failure.why if failure.broken else ""
+    run = failure.whole or failure.trace
     return itf.trace_file(
-        system, failure.trace, title=failure.title, prose=origin, broken=failure.broken, wrong=wrong, loop=failure.loop
+        system, run, title=failure.title, prose=origin, broken=failure.broken, wrong=wrong, loop=failure.loop
     )
 
 
@@ -67,13 +68,17 @@ def counterexample(system: System, failure: Failure, folder: Folder, origin: str
     try:
         path, following = _save(system, failure, Path(folder), origin)
     except OSError as error:
-        path, following = None, [f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."]
+        path, following = None, [not_saved(folder, error)]
     steps = len(failure.trace.actions)
     lines = [headline(system, failure), *_meaning(system, failure)]
     lines += listing(system, failure.trace, loop=failure.loop, most=SHOWN)
     return CounterexampleError(
         "\n".join([*lines, *explanation(system, failure.trace), *following]), failure.broken, steps, path
     )
+
+
+def not_saved(folder: Folder, error: OSError) -> str:
+    return f"Not saved: {quoted(str(folder))}: {error.strerror}. Give another `output`."
 
 
 def headline(system: System, failure: Failure) -> str:
@@ -97,7 +102,7 @@ def _save(system: System, failure: Failure, folder: Path, origin: str) -> tuple[
         itf.write(path, trace_file(system, failure, origin))
         if why := why_unreadable(path):
             return path, [why]
-        options = () if failure.store in ("", "tcp") else ("--target", failure.store)
+        options = ["--target", failure.store] * (failure.store not in ("", "tcp")) + ["--processes"] * failure.processes
         return path, [f"{'Trace:':12} {quoted(str(path))}", *next_commands(str(path), system, replay_options=options)]
     if why := why_undrawable(system):
         return None, [f"Not saved: {why}"]

@@ -40,6 +40,10 @@ class Failure(NamedTuple):
     """The kind of store on which the library differs."""
     loop: int | None = None
     """For a run that goes on for ever: the number of the state to which it returns."""
+    whole: Trace | None = None
+    """The run to save, if a replay has to know the steps that come after the difference."""
+    processes: bool = False
+    """Whether it takes real processes to show the difference."""
 
 
 def violation(trace: Trace, name: str, wrong: str) -> Failure:

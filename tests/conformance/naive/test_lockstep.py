@@ -10,6 +10,7 @@ from coxless_model.spec.two_phase_commit import TwoPhaseCommit
 from coxless_model.testing.run import Run
 from coxless_traces import Library
 from coxless_traces.conformance.targets import Memory
+from tests.conformance.protocol.printed import assert_replays
 from tests.model.testing.test_naive_protocol import REPAIRED
 
 pytestmark = pytest.mark.slow
@@ -60,3 +61,10 @@ def test_a_store_whose_compare_and_swap_always_writes_differs_from_the_model(mon
     monkeypatch.setattr(Memory, "perform", always_writing)
     with Library("memory") as library, pytest.raises(CounterexampleError, match="gets the reply '1' in set_consensus"):
         library.replay(with_a_restart(REPAIRED), output=tmp_path)
+
+
+def test_the_printed_command_shows_a_difference_that_no_reply_has_shown(monkeypatch, tmp_path):
+    monkeypatch.setattr(Memory, "contents", lambda store: store.data | {"stray": "1"})
+    with Library("memory") as library, pytest.raises(CounterexampleError, match="the key stray") as caught:
+        library.replay(Scenario(2, protocol="naive", output=tmp_path).advance())
+    assert_replays(str(caught.value), monkeypatch)

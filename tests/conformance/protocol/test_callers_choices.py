@@ -1,5 +1,6 @@
 """`coxless hypothesis` with a store draws what a caller chooses: sizes, `min_ranks`, votes, and faults that overlap."""
 
+import json
 from collections import Counter
 from functools import partial
 
@@ -8,15 +9,19 @@ from click.testing import CliRunner
 from hypothesis import settings
 
 from coxless_model import CounterexampleError
+from coxless_model.cli.picture import picture
 from coxless_model.hypothesis_machine import CI, Watch, check
 from coxless_model.registry.protocols import EVERY_FAULT
+from coxless_model.runs.itf import OF_ONE_RANK
 from coxless_model.spec.environment import hardened
 from coxless_model.testing.drawn_jobs import jobs
 from coxless_model.testing.run import Run, option
 from coxless_traces.cli.hypothesis_command import hypothesis
+from coxless_traces.cli.replay_command import replay
 from coxless_traces.conformance.protocol import single_rank
 from coxless_traces.conformance.targets import Memory
 from tests.conformance.protocol.library_mutants import Edit, Mutant, apply, mutant
+from tests.conformance.protocol.printed import assert_replays
 
 pytestmark = pytest.mark.slow
 
@@ -40,25 +45,46 @@ OF_CALLS = {
 }
 
 
-def test_the_library_agrees_with_the_references_and_leaves_the_store_empty():
-    single_rank.compare_replies_and_calls(store := Memory(), 0, Watch())
+def test_the_library_agrees_with_the_references_and_leaves_the_store_empty(tmp_path):
+    single_rank.compare_replies_and_calls(store := Memory(), 0, Watch(), tmp_path)
     assert store.contents() == {}
 
 
 @pytest.mark.parametrize("bug", OF_REPLIES)
-def test_a_bug_in_a_step_is_reported_with_the_job_and_the_replies_that_show_it(bug, monkeypatch):
+def test_a_bug_in_a_step_is_reported_with_the_job_and_the_replies_that_show_it(bug, monkeypatch, tmp_path):
     apply(mutant(bug, OF_REPLIES[bug]), monkeypatch)
-    with pytest.raises(CounterexampleError, match=r"(?s)world_size=\d+, min_ranks=\d.*- expected .*\+ found "):
-        single_rank.compare_replies_and_calls(Memory(), 0, Watch())
+    with pytest.raises(CounterexampleError, match=r"(?s)in step \d+, \w+: .*- model .*world_size=\d+, min") as caught:
+        single_rank.compare_replies_and_calls(Memory(), 0, Watch(), tmp_path)
+    assert_replays(str(caught.value), monkeypatch)
 
 
 @pytest.mark.parametrize("bug", OF_CALLS)
-def test_a_bug_in_a_vote_is_reported_with_a_few_calls(bug, monkeypatch):
+def test_a_bug_in_a_vote_is_reported_with_a_few_calls(bug, monkeypatch, tmp_path):
     monkeypatch.setattr(single_rank, "WALKS", 1)
     apply(Mutant(bug, (Edit(*OF_CALLS[bug]),)), monkeypatch)
-    with pytest.raises(CounterexampleError, match=r"(?s)crew\.(vote|advance)\(.*- expected ") as caught:
-        single_rank.compare_replies_and_calls(Memory(), 0, Watch())
-    assert len(str(caught.value).splitlines()) <= 10
+    with pytest.raises(CounterexampleError, match=r"(?s)- documentation .*crew\.(vote|advance)\(") as caught:
+        single_rank.compare_replies_and_calls(Memory(), 0, Watch(), tmp_path)
+    assert caught.value.steps <= 7
+    assert_replays(str(caught.value), monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("command", "stored", "message"),
+    [
+        (replay, {}, "is a damaged trace"),
+        (replay, {"calls": [["close", {}]]}, "'close' cannot be call 1"),
+        (replay, {"calls": [["advance", {"speed": 1}]]}, "speed"),
+        (replay, {"rank": 2, "world_size": 2, "min_ranks": 1, "replies": []}, "no job has rank 2"),
+        (replay, {"rank": 0, "world_size": 2, "min_ranks": 1, "replies": [{"step": "wake", "move": 0}]}, "not 'wake'"),
+        (picture, {"calls": []}, "only `coxless replay FILE` opens it"),
+    ],
+    ids=["empty", "call", "argument", "rank", "step", "picture"],
+)
+def test_a_trace_of_one_rank_that_cannot_be_used_gets_one_error(command, stored, message, tmp_path):
+    (path := tmp_path / "trace.json").write_text(json.dumps({"format": OF_ONE_RANK, **stored}))
+    options = ["-o", str(tmp_path / "trace.svg")] * (command is picture)
+    result = CliRunner().invoke(command, [str(path), *options], catch_exceptions=False)
+    assert result.exit_code == 2 and message in result.output
 
 
 def test_the_drawn_jobs_have_each_size_and_faults_that_strike_in_one_iteration(tmp_path):

@@ -7,14 +7,17 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.errors import CoxlessError
+from coxless_model import CounterexampleError
 from coxless_model.spec.environment import Hardened, hardened
+from coxless_traces import Library
 from coxless_traces.cli.cover_command import cover as command
 from coxless_traces.conformance.protocol.edge_cover import Run, greedy_cover, sample, state_graph
 from coxless_traces.conformance.protocol.fast_path_cover import FastPathRuns, fast_path_runs, replay_fast_path
 from coxless_traces.conformance.protocol.lockstep import Mismatch
 from coxless_traces.conformance.targets import Memory, target
-from tests.conformance.protocol.fast_path_mutants import MUTANTS
-from tests.conformance.protocol.library_mutants import Mutant, apply
+from tests.conformance.protocol.fast_path_mutants import MUTANTS, PLACE
+from tests.conformance.protocol.library_mutants import Edit, Mutant, apply
+from tests.conformance.protocol.printed import assert_replays
 from tests.conftest import needs_etcd
 
 pytestmark = pytest.mark.slow
@@ -105,3 +108,22 @@ def test_the_command_says_how_much_of_it_was_taken() -> None:
     done = CliRunner().invoke(command, ["--ranks", "2", "--iterations", "2", "--target", "memory"])
     assert done.exit_code == 0, done.output
     assert "fast path: 284 of 284 transitions that it can take" in done.output
+
+
+IN_A_COVER = {
+    "the fast path keeps no vote": Edit(PLACE, 'state.flag = "o"', "pass"),
+    "the fast path raises": Edit(PLACE, 'state.flag = "o"', "1 / 0"),
+    "only the generators differ": Edit("protocol.barrier:propose_same_epoch", "keys.REGISTER", "'elsewhere'"),
+    "the first call raises": Edit("protocol.joining:take_incarnation", "keys.incarnation(state.rank)", "1 / 0"),
+}
+
+
+@pytest.mark.parametrize("bug", IN_A_COVER)
+def test_a_mismatch_in_a_cover_is_saved_with_the_command_that_replays_it(bug, monkeypatch, tmp_path) -> None:
+    apply(Mutant(bug, (IN_A_COVER[bug],)), monkeypatch)
+    words = ["--ranks", "1", "--iterations", "3", "--target", "memory", "-o", str(path := tmp_path / "trace.json")]
+    done = CliRunner().invoke(command, words, catch_exceptions=False)
+    assert done.exit_code == 1
+    with Library("memory") as library, pytest.raises(CounterexampleError):
+        library.replay(path, output=tmp_path)
+    assert_replays(done.output, monkeypatch)

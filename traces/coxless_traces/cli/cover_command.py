@@ -17,16 +17,17 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
+from coxless.errors import StoreUnreachableError
 from coxless.protocol.operations import Add
 from coxless_model.checker.mapping import TooMany
 from coxless_model.cli.bounds import FAULT_HELP, subject_for
 from coxless_model.cli.help_pages import PagedCommand, model_page
-from coxless_model.cli.next_commands import as_given
-from coxless_model.cli.trace_files import WrongInput
+from coxless_model.cli.trace_files import WrongInput, output_option
 from coxless_model.cli.values import COUNT, POSITIVE, Real
 from coxless_model.runs import names
 from coxless_model.spec.environment import Budgets, Hardened
 from coxless_model.spec.process import Setting
+from coxless_model.testing.counterexamples import counterexample
 from coxless_traces.cli.options import opened, target_options
 from coxless_traces.conformance.protocol import mapping as table
 from coxless_traces.conformance.protocol import transitions
@@ -42,6 +43,7 @@ from coxless_traces.conformance.protocol.edge_cover import (
 from coxless_traces.conformance.protocol.edge_cover import cover as cover_of
 from coxless_traces.conformance.protocol.fast_path_cover import fast_path_runs, replay_fast_path
 from coxless_traces.conformance.protocol.lockstep import Mismatch
+from coxless_traces.conformance.protocol.run import OF_FAST_PATH, OF_GENERATORS, failure_in_cover
 from coxless_traces.conformance.targets import Target
 
 
@@ -55,7 +57,7 @@ def _budgets(command: Any) -> Any:
 _GROUPS = {
     "The store": "--target --address",
     "Which transitions": "--share --seed --action --symmetry --against",
-    "Output": "--save --json",
+    "Output": "--output --save --json",
 }
 
 
@@ -90,6 +92,7 @@ _GROUPS = {
     help="Replay only transitions that are not in this file: those that a change of the model has added. "
     "After a change of the library, replay all.",
 )
+@output_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
 def cover(
@@ -106,6 +109,7 @@ def cover(
     symmetry: bool,
     save: Path | None,
     against: Path | None,
+    output: Path,
     as_json: bool,
     **budgets: int,
 ) -> None:
@@ -113,7 +117,7 @@ def cover(
 
     The runs that take all transitions are computed from the state graph. --share replays only some of them. The library
     has a shortcut for iterations without a fault, its fast path. Transitions that it can take are replayed twice: by
-    the protocol's generators, and through the fast path and the driver.
+    the protocol's generators, and through the fast path and the driver. A difference is saved as a trace.
     """
     if (subject := subject_for("cover", what)).guard:
         raise click.UsageError(f"the library is not the mutant {subject.name}: run `coxless replay {subject.name}`")
@@ -138,15 +142,19 @@ def cover(
         fast_chosen = sample(fast.runs, share, seed) if share < 1 else fast.runs
         total = len(chosen) + len(fast_chosen)
         bar = iter(track(range(total), console=console, disable=not sys.stderr.isatty(), transient=True))
+        title = OF_GENERATORS
         try:
             covered = replay_cover(system, store, graph, chosen, lambda _: _advance(bar), wanted)
+            title = OF_FAST_PATH
             through_fast_path = replay_fast_path(
                 system, store, fast, [] if covered.interrupted else fast_chosen, lambda _: _advance(bar)
             )
         except Mismatch as mismatch:
-            click.echo(str(mismatch))
-            click.echo(f"To reproduce: {as_given(context)}")
+            failure = failure_in_cover(title, mismatch, store.name)
+            click.echo(str(counterexample(system, failure, output, "Found by `coxless cover`.")))
             context.exit(1)
+        except StoreUnreachableError as error:
+            raise WrongInput(str(error)) from None
     if save is not None:
         replayed = {id(edge): edge for run in chosen[: covered.runs] for edge in run}
         here = {digest(edge) for edge in graph.all_edges()} & before if before else set()

@@ -145,7 +145,7 @@ def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) ->
                 if not most:
                     followed = follow_explicit_examples(runs.store, folder, watch)
                     explicit = f"explicit examples: {followed} runs, no difference\n"  # shown once the spinner is gone
-                    compare_replies_and_calls(runs.store, runs.seed, watch)
+                    compare_replies_and_calls(runs.store, runs.seed, watch, folder)
             first = watch.part(_BEFORE_EVENTS) if events else watch
             hypothesis_machine.check(
                 runs.system,

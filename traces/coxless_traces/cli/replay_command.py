@@ -3,7 +3,7 @@
 Exit codes: 0 they agree, 1 they differ, 2 the command was wrong or could not be carried out, 130 Ctrl-C ended it.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing
 from functools import cache
 from typing import NamedTuple
@@ -11,6 +11,7 @@ from typing import NamedTuple
 import click
 
 from coxless.errors import CoxlessError, StoreUnreachableError
+from coxless_model.checker.system import Action, State, System
 from coxless_model.cli.help_pages import Page, PagedCommand, texts
 from coxless_model.cli.next_commands import argument, command_line, next_commands
 from coxless_model.cli.picture import opened_code_trace
@@ -23,10 +24,12 @@ from coxless_model.registry.listing import folds_of_failure
 from coxless_model.registry.lookup import entry_of
 from coxless_model.registry.titles import title, violated
 from coxless_model.runs import claims
+from coxless_model.runs.files import printable
 from coxless_model.runs.opening import Opened
 from coxless_model.savepoints.mirrors.system import Mirrors
 from coxless_model.spec.environment import Hardened
 from coxless_model.spec.naive import Naive
+from coxless_model.testing.counterexamples import headline
 from coxless_model.testing.run import option
 from coxless_model.testing.scenario import TITLE
 from coxless_traces.cli import code_commands
@@ -34,12 +37,13 @@ from coxless_traces.cli.options import SHARED, in_lockstep, opened, target_optio
 from coxless_traces.conformance.drivers import DRIVERS
 from coxless_traces.conformance.naive.replay import Differs, NaiveReplay
 from coxless_traces.conformance.naive.same_schedule import Harm, hardened_on
-from coxless_traces.conformance.processes.plan import MOST_PROCESSES, CannotRunFreelyError, plan
+from coxless_traces.conformance.processes.plan import DIFFER, MOST_PROCESSES, CannotRunFreelyError, plan
 from coxless_traces.conformance.protocol import mapping as table
-from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
+from coxless_traces.conformance.protocol import single_rank
 from coxless_traces.conformance.protocol.damage import DECIDED_TWICE, Decisions
 from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch, NewReplica, told
 from coxless_traces.conformance.protocol.processes import RankProcessError, in_processes
+from coxless_traces.conformance.protocol.run import lockstep_for
 from coxless_traces.conformance.protocol.stale_store import VISIBLE
 from coxless_traces.conformance.protocol.stale_store import damage as damage_of
 from coxless_traces.conformance.protocol.words import mismatch_in_words, step_in_words
@@ -96,7 +100,8 @@ def replay(
     of the model, and to violate the property that it names. A property of your own is not checked again.
 
     For a trace of the library's protocol, `hardened`, the library has to do what the model does. After a store loss
-    that no rank can repair, or a read that returns an old value, it has to show the same damage as the model.
+    that no rank can repair, or a read that returns an old value, it has to show the same damage as the model. A
+    difference that `coxless cover` or `coxless hypothesis` has saved is replayed with the comparison that found it.
 
     For a trace of the naive protocol the command shows the damage on the store. Then it tries the same schedule on the
     hardened protocol.
@@ -128,6 +133,9 @@ def replay(
                 continue
             if code_to_run is not None:
                 raise click.UsageError(f"--code is for a trace of `coxless hypothesis --code`, and {given} is none")
+            if (differs := _replay_one_rank(given, _Asked(store, processes, quiet, raw))) is not None:
+                code |= differs
+                continue
             try:
                 trace = opened_trace(given)
                 differs = _replay_any(trace, _Asked(store, processes, quiet, raw, forks))
@@ -161,6 +169,19 @@ class _Asked(NamedTuple):
     """Starts the ranks of a scenario, if they are to run freely."""
 
 
+def _replay_one_rank(given: str, asked: _Asked) -> int | None:
+    """Return the exit code, or None if the file is no trace of one rank."""
+    try:
+        if (run := single_rank.replayed(given, asked.store)) is None:
+            return None
+    except (ValueError, StoreUnreachableError) as error:
+        raise WrongInput(str(error)) from None
+    if asked.processes:
+        raise WrongInput(f"{given}: a trace of one rank is replayed in one process; leave out --processes")
+    click.echo(printable("\n".join(single_rank.told(run, quiet=asked.quiet))))
+    return int(bool(run.differences))
+
+
 def _replay_any(trace: Opened, asked: _Asked) -> int:
     source, _, system, run = trace
     name = entry_of(system).name
@@ -175,7 +196,7 @@ def _replay_any(trace: Opened, asked: _Asked) -> int:
         raise WrongInput(
             f"{source} has {len(run.states[0].ranks)} ranks, and --processes takes {MOST_PROCESSES}: leave it out"
         )
-    if asked.forks is not None and trace.file.title == TITLE and _can_run_freely(trace):
+    if asked.forks is not None and trace.file.title in (TITLE, DIFFER) and _can_run_freely(trace):
         return _run_scenario(trace, asked.forks, quiet=asked.quiet)
     return _REPLAYS[name](trace, asked)
 
@@ -199,7 +220,7 @@ def _run_scenario(opened: Opened, forks: ForkServer, *, quiet: bool) -> int:
     _introduce(opened)
     failure = run_on_processes(forks, system, run, (lambda _: None) if quiet else click.echo)
     agreed = f"{run.states[-1].shared.ghost.decided} iterations on real processes, no difference"
-    click.echo(agreed if failure is None else f"{failure.title}: {failure.why}")
+    click.echo(agreed if failure is None else headline(system, failure))
     return int(failure is not None)
 
 
@@ -275,19 +296,23 @@ def _replay_mirrors(trace: Opened, asked: _Asked) -> int:
     return int(bool(file.broken) and not system.missing)
 
 
+def _first_mismatch(system: System, steps: Sequence[tuple[State, Action, State]], asked: _Asked) -> str:
+    """Take the steps in lockstep as a search does, and describe the first that differs; empty if none does."""
+    with in_lockstep(system, asked.store) as new_run, closing(new_run()) as lockstep:
+        for number, step in enumerate(steps, start=1):
+            lockstep.take(option(system, *step))
+            if lockstep.failure is not None and not lockstep.failure.broken:
+                return f"step {number}, {lockstep.failure.why}"
+    return ""
+
+
 def _replay_job(trace: Opened, asked: _Asked) -> int:
     _, file, system, run = trace
     model, last = entry_of(system), run.states[-1]
     guards, leaves_at = model.missing(system), first_difference(system, run)
     # If the mutant only fails to act, the library has to show the step that it omits.
     further = [(last, *each) for each in omitted(system, last)[:1] if leaves_at is None]
-    mismatch = ""
-    with in_lockstep(system, asked.store) as new_run, closing(new_run()) as lockstep:
-        for number, step in enumerate([*run.steps, *further], start=1):
-            lockstep.take(option(system, *step))
-            if lockstep.failure is not None and not lockstep.failure.broken:
-                mismatch = f"step {number}, {lockstep.failure.why}"
-                break
+    mismatch = _first_mismatch(system, [*run.steps, *further], asked)
     _tell(trace, asked)
     if guards and mismatch:
         click.echo(f"The model of this trace is a mutant: it lacks the guard {', '.join(guards)}.")
@@ -329,7 +354,10 @@ def _replay_protocol(opened: Opened, asked: _Asked) -> int:
     elif guards:
         click.echo(f"A mutant of the model (without {guards}). The library has this guard, so some step must differ.")
     parts = bool(guards) and invisible is None and not unused
-    lockstep = Lockstep(system, store, _in_processes(store)) if asked.processes else CrewLockstep(system, store)
+    if asked.processes:
+        lockstep = Lockstep(system, store, _in_processes(store))
+    else:
+        lockstep = lockstep_for(trace.title, system, store, run)
     decisions = Decisions(lockstep)
     printed: list[str] = []
     print_step = _step_printer(opened, asked)
@@ -391,6 +419,9 @@ def _replay_naive(opened: Opened, asked: _Asked) -> int:
     (_, trace, system, run), store, quiet, raw = opened, asked.store(), asked.quiet, asked.raw
     assert isinstance(system, Naive)
     _introduce(opened)
+    if mismatch := _first_mismatch(system, run.steps, asked):
+        click.echo(mismatch)
+        return 1
     print_step = _step_printer(opened, asked)
     replaying = NaiveReplay(system, store)
     steps = run.steps

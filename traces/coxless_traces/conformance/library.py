@@ -20,7 +20,7 @@ from coxless_model.spec.environment import Hardened
 from coxless_model.testing.counterexamples import Folder, counterexample, folder_named
 from coxless_model.testing.model import Model
 from coxless_model.testing.reach import Reach
-from coxless_model.testing.run import option
+from coxless_model.testing.run import Run, option
 from coxless_model.testing.scenario import Scenario
 from coxless_traces.conformance.drivers import DRIVERS, NewRun
 from coxless_traces.conformance.targets import NAMES, Target, Torch, checked_store, own_target, target
@@ -100,13 +100,13 @@ class Library:
                 a race would decide the scenario's result.
             StoreUnreachableError: The store does not answer.
         """
-        system, trace = _run_of(scenario)
+        system, trace, title = _run_of(scenario)
         usual = scenario._output if isinstance(scenario, Scenario | JobScenario) else "."
         folder = folder_named(usual if output is None else output)
         if processes:
             self._run_on_processes(scenario, folder)
             return len(trace.actions)
-        self._follow(system, trace, folder, f"Found in the replay of {scenario}")
+        self._follow(system, trace, folder, f"Found in the replay of {scenario}", title)
         for each in scenario._elections if isinstance(scenario, JobScenario) else ():
             self._follow(each.system, each.trace, folder, f"Found in an election of {scenario}")
         return len(trace.actions)
@@ -146,13 +146,23 @@ class Library:
         if (failure := run_on_processes(self._processes, system, trace)) is not None:
             raise counterexample(system, failure, folder, f"Found in the replay of {scenario} on real processes")
 
-    def _follow(self, system: System, trace: Trace, folder: Folder, origin: str) -> None:
-        with self._lockstep(system) as new_run, closing(new_run()) as run:
+    def _follow(self, system: System, trace: Trace, folder: Folder, origin: str, title: str = "") -> None:
+        from coxless_traces.conformance.protocol import run as protocol  # it imports torch
+
+        of_a_cover = type(system) is Hardened and title in (protocol.OF_GENERATORS, protocol.OF_FAST_PATH)
+
+        def as_in_the_cover() -> Run:
+            assert isinstance(system, Hardened)
+            store = self._opened()
+            return protocol.LockstepRun(system, store, protocol.lockstep_for(title, system, store, trace))
+
+        with self._lockstep(system) as new_run, closing(as_in_the_cover() if of_a_cover else new_run()) as run:
             for before, action, after in trace.steps:
                 run.take(option(system, before, action, after))
                 # The trace of a violated guarantee goes on to its end: what counts is that the library follows it.
                 if run.failure is not None and not run.failure.broken:
-                    raise counterexample(system, run.failure, folder, origin)
+                    failure = run.failure._replace(title=title, whole=trace) if of_a_cover else run.failure
+                    raise counterexample(system, failure, folder, origin)
 
     def _lockstep(self, system: System) -> AbstractContextManager[NewRun]:
         model = entry_of(system)
@@ -171,16 +181,17 @@ class Library:
         return self._target
 
 
-def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[System, Trace]:
+def _run_of(scenario: Scenario | JobScenario | str | os.PathLike[str]) -> tuple[System, Trace, str]:
+    """The system and the run of a scenario or a trace, and the title of the trace."""
     if isinstance(scenario, JobScenario):
-        return scenario._system, scenario._run.trace
+        return scenario._system, scenario._run.trace, ""
     if isinstance(scenario, Scenario):
-        return scenario._finished()
+        return *scenario._finished(), ""
     if not isinstance(scenario, str | os.PathLike):
         raise TypeError(f"replay takes a Scenario or the path of a trace, not {scenario!r:.60}")
-    source, _, system, trace = open_trace(os.fspath(scenario))
+    source, file, system, trace = open_trace(os.fspath(scenario))
     if entry_of(system).name not in DRIVERS or (isinstance(system, Mirrors) and system.edition != EDITION):
         raise ValueError(
             f"{source} is a run of the model {system.name!r}, not of the library's protocol: take `coxless replay`"
         )
-    return system, trace
+    return system, trace, file.title

@@ -219,13 +219,15 @@ class SameSchedule:
 def hardened_on(system: Naive, trace: Trace, target: Target) -> Harmless:
     """Check that the library's protocol survives the schedule and the crashes of a failure trace of the naive one.
 
-    The ranks take turns on the store `target` in the order of `trace`, and then run on to the last iteration. Returns
+    The ranks take turns on the store `target` in the order of `trace`, and then run on for a few iterations. Returns
     the number of steps and each iteration's decision.
 
     Raises:
         Harm: The library's protocol violates a safety or liveness property.
     """
     crew = SameSchedule(system, target)
+    # A scenario has no last iteration of its own.
+    crew.last = min(crew.last, max(each.iteration for state in trace.states for each in state.ranks) + 3)
     try:
         for action in trace.actions:
             if action.name == "crash":

@@ -14,6 +14,8 @@ from coxless_model.spec.process import Process
 from coxless_model.testing.snapshot import snapshot
 from coxless_traces.conformance.processes.rank import Seen
 
+DIFFER = "real processes differ from the model"
+"""The title of the trace of such a scenario, by which `coxless replay` knows it."""
 MOST_PROCESSES = 16
 """The largest job that is replayed with a process for each rank."""
 _AFTER_ARRIVING = ("await_barrier", "propose_same_epoch", "sign")

@@ -13,7 +13,7 @@ from pathlib import Path
 from coxless_model.checker.results import Trace
 from coxless_model.spec.environment import Hardened
 from coxless_model.testing.run import Failure
-from coxless_traces.conformance.processes.plan import Advance, Event, Join, Kill, LoseStore, plan
+from coxless_traces.conformance.processes.plan import DIFFER, Advance, Event, Join, Kill, LoseStore, plan
 from coxless_traces.conformance.processes.rank import HELD, PASSED, Mailbox, Order, Seen, take_part
 from coxless_traces.testkit.crew import Launch, launched, loadable
 from coxless_traces.testkit.faults import Fault, cut_at, kill_at, lose_store_at
@@ -60,7 +60,7 @@ def run_on_processes(
     if not wrong:
         return None
     prefix = Trace(trace.states[: conductor.step + 1], trace.actions[: conductor.step])
-    return Failure(prefix, "real processes differ from the model", wrong, store="tcp")
+    return Failure(prefix, DIFFER, wrong, store="tcp", whole=trace, processes=True)
 
 
 def _faults(step: int, event: Event) -> Iterator[Fault]:

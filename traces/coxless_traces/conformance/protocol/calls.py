@@ -4,6 +4,7 @@ In the model a process votes once, and has the state exactly if it had it before
 more: that it has received or lost the state, or that an earlier vote is void. A crew of one rank shows what counts.
 """
 
+import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from datetime import timedelta
@@ -17,8 +18,8 @@ from coxless.protocol.operations import Set, Wait
 from coxless.runtime.iteration import Iteration
 from coxless_model.spec.process import Setting
 from coxless_traces.conformance.protocol.caller import Caller
-from coxless_traces.conformance.protocol.lockstep import Difference
 from coxless_traces.conformance.protocol.stepped_store import ListKeys, Request
+from coxless_traces.conformance.protocol.words import Compared, contrast
 from coxless_traces.conformance.targets import Target
 
 Call = tuple[str, dict[str, Any]]
@@ -86,9 +87,9 @@ def _summary(number: int, committed: bool, holders: tuple[bool, ...]) -> str:
     return f"iteration {number}, committed={committed}, holders={holders}"
 
 
-def difference_in_calls(target: Target, program: list[Call]) -> Difference | None:
-    """Make the calls on a new crew of one rank, and return the first result that differs from the reference."""
-    reference, lines = _Reference(), []
+def compare(target: Target, program: list[Call]) -> Compared:
+    """Make the calls on a new crew of one rank, up to the first whose result differs from the reference."""
+    reference, lines, differences = _Reference(), list[str](), tuple[str, ...]()
     loop: Iterator[Iteration] = iter(())
 
     def made(crew: coxless.Crew) -> object:
@@ -101,13 +102,29 @@ def difference_in_calls(target: Target, program: list[Call]) -> Difference | Non
             loop, found = found, None
         return found and _summary(found.number, found.committed, found.holders)
 
+    def stored() -> dict[str, Any]:
+        return {"calls": json.loads(json.dumps(program[: len(lines)], default=timedelta.total_seconds))}
+
     with joined(target, 1, {}) as ask:
         for name, arguments in program:
             call = f"crew.{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
             lines.append({"next": "next(loop, None)", "iterations": f"loop = {call}"}.get(name, call))
             if (wanted := getattr(reference, name)(**arguments)) != (found := ask(made)):
-                return Difference("\n  ".join(lines), wanted, found)
-    return None
+                differences = contrast("the result", wanted, found, "documentation")
+                break
+    return Compared("Drawn calls, in a job of one rank", lines, differences, stored)
+
+
+def loaded(stored: Mapping[str, Any]) -> list[Call]:
+    """The calls of a trace. It raises any error for a damaged one."""
+    reference, program = _Reference(), list[Call]()
+    for name, given in stored["calls"]:
+        if name not in ("advance", "iterations", *(("next", "vote") if "iterations" in dict(program) else ())):
+            raise ValueError(f"{name!r} cannot be call {len(program) + 1}")
+        timeout = {"timeout": timedelta(seconds=given["timeout"])} if given.get("timeout") is not None else {}
+        program.append((name, given | timeout))
+        getattr(reference, name)(**given)
+    return program
 
 
 def outcome(call: Callable[..., object], *arguments: object) -> object:

@@ -10,6 +10,7 @@ import random
 from array import array
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from functools import lru_cache
 from statistics import median
 from time import perf_counter
@@ -17,11 +18,13 @@ from typing import NamedTuple
 
 import networkx as nx
 
+from coxless.errors import StoreUnreachableError
 from coxless_model.checker.interning import LOCAL_BITS, Packed, Steps
+from coxless_model.checker.results import Trace
 from coxless_model.checker.symmetry import Symmetry
 from coxless_model.checker.system import Action, State, System
 from coxless_model.spec.environment import Hardened
-from coxless_traces.conformance.protocol.lockstep import Lockstep
+from coxless_traces.conformance.protocol.lockstep import Lockstep, Mismatch, raised
 from coxless_traces.conformance.protocol.walks import replayable
 from coxless_traces.conformance.targets import Target
 
@@ -297,6 +300,23 @@ def _nearest(graph: Graph, left: dict[int, list[Edge]], start: int, depth: dict[
 # --- Replaying
 
 
+@contextmanager
+def following[L: Lockstep](lockstep: L, graph: Graph, run: Run) -> Iterator[L]:
+    """Close `lockstep` after the block. Whatever the library raises in it becomes a Mismatch that has the run."""
+    with closing(lockstep):
+        try:
+            yield lockstep
+        except StoreUnreachableError:
+            raise
+        except Exception as error:  # noqa: BLE001  (the model raises nothing)
+            mismatch = error
+            if not isinstance(mismatch, Mismatch):
+                mismatch = Mismatch(lockstep.steps + 1, run[lockstep.steps].action, [raised(error)], ())
+            states = map(graph.unpack, (graph.initial, *(edge.target for edge in run)))
+            mismatch.run = Trace(tuple(states), tuple(edge.action for edge in run))
+            raise mismatch from None
+
+
 def replay_cover(
     system: Hardened,
     target: Target,
@@ -327,8 +347,7 @@ def replay_cover(
     interrupted = False
     try:
         for number, run in enumerate(runs):
-            lockstep = Lockstep(system, target)
-            try:
+            with following(Lockstep(system, target), graph, run) as lockstep:
                 before = graph.unpack(graph.initial)
                 for edge in run:
                     after = graph.unpack(edge.target)
@@ -336,8 +355,6 @@ def replay_cover(
                     lockstep.step(before, edge.action, after)
                     times.append(perf_counter() - began)
                     before = after
-            finally:
-                lockstep.close()
             steps += lockstep.steps
             taken.update((id(edge), edge) for edge in run)  # every edge is one object of the graph
             done += 1

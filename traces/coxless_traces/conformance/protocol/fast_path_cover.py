@@ -14,8 +14,8 @@ from coxless_model.spec.environment import Hardened
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import Member
 from coxless_traces.conformance.protocol.crew_replica import CrewLockstep
-from coxless_traces.conformance.protocol.edge_cover import Edge, Graph, Run, Wanted, greedy_cover
-from coxless_traces.conformance.protocol.lockstep import Difference, Mismatch
+from coxless_traces.conformance.protocol.edge_cover import Edge, Graph, Run, Wanted, following, greedy_cover
+from coxless_traces.conformance.protocol.lockstep import Difference
 from coxless_traces.conformance.protocol.mapping import variants
 from coxless_traces.conformance.targets import Target
 
@@ -29,8 +29,6 @@ The number is 1, or 2 if the process did so at least twice in a row.
 class FastPathRuns(NamedTuple):
     graph: Graph
     """The model's state graph, with each state split by its fast path `History`."""
-    possible: frozenset[int]
-    """The id of each edge of this graph that the fast path takes."""
     transitions: list[Edge]
     """For each transition of the model that the fast path can take, the edge that stands for it."""
     runs: list[Run]
@@ -54,7 +52,6 @@ def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
     numbers = {nodes[0]: 0}
     edges: dict[int, list[Edge]] = {}
     arrival: dict[int, Edge] = {}
-    possible: set[int] = set()
     chosen: dict[int, Edge] = {}
     for source, (state, history) in enumerate(nodes):  # the loop appends to this list
         before, own = graph.unpack(state), dict(history)
@@ -68,14 +65,12 @@ def fast_path_runs(graph: Graph, wanted: Wanted | None = None) -> FastPathRuns:
             if target == len(nodes):
                 nodes.append(node)
                 arrival[target] = edge
-            if can_take(own, before, transition.action):
-                possible.add(id(edge))
-                if wanted is None or wanted(transition):
-                    chosen.setdefault(id(transition), edge)
+            if can_take(own, before, transition.action) and (wanted is None or wanted(transition)):
+                chosen.setdefault(id(transition), edge)
     apart = Graph(graph.packed, edges, arrival, 0, lambda number: graph.unpack(nodes[number][0]))
     marked = set(map(id, chosen.values()))
     runs = [*greedy_cover(apart, lambda edge: id(edge) in marked)]
-    return FastPathRuns(apart, frozenset(possible), [*chosen.values()], runs)
+    return FastPathRuns(apart, [*chosen.values()], runs)
 
 
 def can_take(history: Mapping[Member, int], before: State, action: Action) -> bool:
@@ -115,21 +110,35 @@ def _followed(history: Mapping[Member, int], before: State, action: Action, afte
     """
     if action.rank == ENVIRONMENT or (not history and action.name != "propose_same_epoch"):
         return tuple(history.items())
-    following = dict(history)
+    counts = dict(history)
     processes = {process.me: process for process in after.ranks[action.rank].processes}
     for old in before.ranks[action.rank].processes:
         if old.me is None or old.record is None:
             continue
         new = processes.get(old.me)
         if new is None or new.record is None or not new.member:
-            following.pop(old.me, None)
+            counts.pop(old.me, None)
         elif not new.record.same(old.record):
             kept = new.record.epoch == old.record.epoch and not new.record.attention
             if action.name == "propose_same_epoch" and kept and old == _acting(before, action):
-                following[old.me] = min(2, following.get(old.me, 0) + 1)
+                counts[old.me] = min(2, counts.get(old.me, 0) + 1)
             else:
-                following.pop(old.me, None)
-    return tuple(sorted(following.items()))
+                counts.pop(old.me, None)
+    return tuple(sorted(counts.items()))
+
+
+class FastPathLockstep(CrewLockstep):
+    """Replays a run through the public API, and also compares which of its steps the fast path takes."""
+
+    _in_a_row: History = ()
+
+    def _take(self, before: State, action: Action, after: State) -> list[Difference]:
+        history, by = dict(self._in_a_row), ("the driver", "the fast path")
+        self._in_a_row = _followed(history, before, action, after)
+        differences, can = super()._take(before, action, after), can_take(history, before, action)
+        if differences or can == self.on_fast_path:
+            return differences
+        return [Difference("the step is taken by", by[can], by[self.on_fast_path])]
 
 
 def replay_fast_path(
@@ -161,18 +170,12 @@ def replay_fast_path(
     interrupted = False
     try:
         for number, run in enumerate(runs):
-            lockstep = CrewLockstep(system, target, [edge.action for edge in run], interrupting=interrupting)
-            try:
+            lockstep = FastPathLockstep(system, target, [edge.action for edge in run], interrupting=interrupting)
+            with following(lockstep, cover.graph, run):
                 for edge in run:
                     lockstep.step(cover.graph.unpack(edge.source), edge.action, cover.graph.unpack(edge.target))
-                    took, can = lockstep.on_fast_path, id(edge) in cover.possible
-                    if took != can:
-                        by = ("the driver", "the fast path")
-                        raise Mismatch(lockstep.steps, edge.action, [Difference("taken by", by[can], by[took])], ())
                     if id(edge) in wanted:
                         taken[id(edge)] = edge
-            finally:
-                lockstep.close()
             if on_run is not None:
                 on_run(number)
     except KeyboardInterrupt:

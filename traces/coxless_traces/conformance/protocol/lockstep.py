@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import NamedTuple
 
-from coxless.errors import SupersededError
+from coxless.errors import StoreUnreachableError, SupersededError
 from coxless.protocol import ConnectionBroken, Decision, Operation, RankState, advance, enter
 from coxless.protocol.operations import Delete, JoinTimedOut, Read, ReadHeartbeat, Wait
 from coxless.protocol.state import NOBODY, NOTHING
 from coxless.protocol.values import Flag, Listed, Member, Record
 from coxless.runtime.peers.evictions import may_evict
+from coxless_model.checker.results import Trace
 from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
 from coxless_model.spec.environment import Hardened, Shared, outcomes
 from coxless_model.spec.ghost import GroundTruth
@@ -57,6 +58,11 @@ class Difference(NamedTuple):
     implementation: object
 
 
+def raised(error: Exception) -> Difference:
+    """The difference that an exception of the library is: the model raises none."""
+    return Difference("the error", None, f"{type(error).__name__}: {error}")
+
+
 class Mismatch(Exception):
     """Raised at the first step in which model and implementation differ. It lists all differences of that step."""
 
@@ -65,6 +71,8 @@ class Mismatch(Exception):
         self.action = action
         self.differences = differences
         self.offered = offered
+        self.run: Trace | None = None
+        """In a cover, the whole run that has this step."""
         super().__init__(str(self))
 
     def __str__(self) -> str:
@@ -224,8 +232,16 @@ class Lockstep:
         self.layer = Layer()
         target.clear()
         self._control = target.open()
-        state = system.initial()
-        self.ranks: list[list[Replica]] = [[self._start(rank)] for rank in range(len(state.ranks))]
+        self.ranks: list[list[Replica]] = [[self._new(rank)] for rank in range(len(system.initial().ranks))]
+        self._at_the_start: Exception | None = None
+        """What the library has raised before its first operation. It is reported with the first step."""
+        try:
+            for (replica,) in self.ranks:
+                replica.enter()
+        except StoreUnreachableError:
+            raise
+        except Exception as error:  # noqa: BLE001  (`step` raises it)
+            self._at_the_start = error
 
     def close(self) -> None:
         for replicas in self.ranks:
@@ -235,6 +251,8 @@ class Lockstep:
 
     def step(self, before: State, action: Action, after: State) -> None:
         """Let the implementation take the step that the model took, and compare. Raises Mismatch."""
+        if self._at_the_start is not None:
+            raise self._at_the_start
         differences = self._take(before, action, after) or self._compare(after)
         if differences:
             raise Mismatch(self.steps + 1, action, differences, enabled(self.system, before))
@@ -396,10 +414,13 @@ class Lockstep:
         wanted = translation.reply(action)
         return [] if found == wanted else [Difference(f"the store's key {key}", wanted, found)]
 
-    def _start(self, rank: int) -> Replica:
+    def _new(self, rank: int) -> Replica:
         setting = self.system.setting
         state = RankState(rank, setting.ranks, setting.min_ranks, nonce="", generation="")
-        replica = self.new_replica(state, self.target)
+        return self.new_replica(state, self.target)
+
+    def _start(self, rank: int) -> Replica:
+        replica = self._new(rank)
         replica.enter()
         return replica
 

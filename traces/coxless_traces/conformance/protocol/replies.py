@@ -5,6 +5,8 @@ list that is gone, two votes of one member. The iterations also pass 9 and 999, 
 numbers.
 """
 
+import operator
+from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any, NamedTuple, cast
 
@@ -12,7 +14,9 @@ from hypothesis import strategies as st
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import RankState
-from coxless_model.checker.system import Action
+from coxless_model.checker.system import Action, State
+from coxless_model.explorer.view import said
+from coxless_model.runs import itf
 from coxless_model.spec.hardened import join_at, left_out, recover
 from coxless_model.spec.process import Move, Process, Setting, at_barrier, start
 from coxless_model.spec.recovery import disconnected
@@ -20,12 +24,21 @@ from coxless_model.spec.step_table import moves
 from coxless_model.spec.store import MISSING, PROBE, REGISTER, REPLYLESS, THERE
 from coxless_model.spec.values import Epoch, Listed, Member, Record, Signature, genesis, names
 from coxless_traces import translation
-from coxless_traces.conformance.protocol.lockstep import Difference, Replica, compare_process, told
+from coxless_traces.conformance.protocol.lockstep import (
+    Difference,
+    Mismatch,
+    Replica,
+    compare_process,
+    model_view,
+    raised,
+)
+from coxless_traces.conformance.protocol.words import Compared, differences_in_words
 from coxless_traces.conformance.targets import Memory
 
 _STEPS = 40
 _FIRST_ITERATIONS = (0, 0, 1, 8, 8, 9, 998)
 _CORRUPT = Process("a CorruptStoreError", 0)
+_RECORDS = {frozenset(each._fields): each for each in (Epoch, Listed, Member, Record, Signature)}
 
 
 class Walk(NamedTuple):
@@ -47,54 +60,139 @@ def walks(draw: st.DrawFn) -> Walk:
     return Walk(rank, size, least, tuple(others), Random(draw(st.binary(min_size=8, max_size=8))))
 
 
-def difference_in_replies(walk: Walk) -> Difference | None:
-    """Give model and library the same random store replies, and return the first difference in how they react."""
-    steps: list[Action] = []
-    try:
-        differences = _walk(walk, steps)
-    except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
-        differences = [Difference("the error", None, repr(error))]
-    job = f"world_size={walk.world_size}, min_ranks={walk.min_ranks}"
-    return next((each._replace(what="\n  ".join([job, *map(told, steps), each.what])) for each in differences), None)
+class Choice(NamedTuple):
+    """What was drawn for one step."""
+
+    step: str
+    move: int
+    """Its place among the moves of the process, which has several only when it votes."""
+    reply: Any = None
+    lost: bool = False
+    """Whether the connection breaks instead."""
+    late: bool = False
+    """Whether the join timeout has passed just before."""
 
 
-def _walk(walk: Walk, steps: list[Action]) -> list[Difference]:
-    """Give one process of the model and one of the library the same random store replies, and return any differences.
+class _Step(NamedTuple):
+    choice: Choice
+    before: Process
+    action: Action
+    after: Process
 
-    Each step is appended to `steps`. The walk ends at a difference, at the step limit, or when the process ends.
-    """
-    rank, size, least, _, chance = walk
-    setting, store, zero = Setting(size, least, 10_000), Memory(), translation.number_text(0)
-    p, replica = start(0), Replica(RankState(rank, size, least, nonce=zero, generation=zero), store)
-    signed: list[Signature] = []
-    replica.enter()
-    while len(steps) < _STEPS and not replica.stopped:
-        possible = [each for each in moves(setting, rank, p) if each.name != "clean_up"]
-        move = chance.choice(possible) if p.at == "arrive" else possible[0]
-        if replica.generator is None:
-            replica.advance("o" if move.name == "arrive" else move.op[2].flag)
-        if replica.operation != (wanted := translation.operation(move.name, move.op)):
-            return [Difference("the operation", wanted, replica.operation)]
-        if move.op[0] not in REPLYLESS and chance.random() < 0.08:
-            steps.append(Action(rank, move.name, move.op, None, "connection lost"))
-            p = disconnected(setting, p, move, 0)
-            replica.break_connection(store)
-        else:
-            steps.append(Action(rank, move.name, move.op, _reply(walk, p, move, signed)))
-            replica.join_timeout, p = p.join_timeout, _after(setting, rank, p, move, steps[-1].result)
-            try:
-                replica.resume(_as_the_library_gets_it(steps[-1]))
-            except CorruptStoreError:
-                if p is _CORRUPT:
-                    break
-                raise
-        if differences := compare_process(rank, p, replica):
-            return differences
-        if p.at == "await_full" and chance.random() < 0.5:
-            p = p._replace(join_timeout=True)
-        if p.at == "arrive":
-            p, replica.deletions[:] = p._replace(queue=()), []
-    return []
+    @property
+    def states(self) -> tuple[State, State]:
+        """The process before and after, as the narration takes it."""
+        before, after = (State(None, (each,) * (self.action.rank + 1)) for each in (self.before, self.after))
+        return before, after
+
+    def __str__(self) -> str:
+        before, after = self.states
+        late = "the join timeout has passed; " * self.choice.late
+        return f"{self.action.name}: {late}{said(before, self.action, after)}"
+
+
+class Walked(NamedTuple):
+    """The steps of one process of the model."""
+
+    rank: int
+    setting: Setting
+    steps: list[_Step]
+
+
+def _moves(setting: Setting, rank: int, p: Process) -> list[Move]:
+    return [each for each in moves(setting, rank, p) if each.name != "clean_up"]
+
+
+def _walked(rank: int, size: int, least: int, choose: Callable[[Setting, Process], Choice | None]) -> Walked:
+    """Let one process of the model take the chosen steps, until there is none or it ends."""
+    setting, p, steps = Setting(size, least, 10_000), start(0), list[_Step]()
+    while len(steps) < _STEPS and p.at != "stopped" and p is not _CORRUPT and (choice := choose(setting, p)):
+        before = p._replace(join_timeout=True) if choice.late else p
+        if (move := _moves(setting, rank, before)[choice.move]).name != choice.step:
+            raise ValueError(f"step {len(steps) + 1} of the model is {move.name}, not {choice.step!r}")
+        p = disconnected(setting, before, move, 0) if choice.lost else _after(setting, rank, before, move, choice.reply)
+        times_out = move.op[0] in ("wait", "barrier") and choice.reply != THERE
+        note = "connection lost" if choice.lost else "patience ran out" * times_out
+        steps.append(_Step(choice, before, Action(rank, move.name, move.op, choice.reply, note), p))
+        p = p._replace(queue=()) if p.at == "arrive" else p
+    return Walked(rank, setting, steps)
+
+
+def compare_drawn(walk: Walk) -> Compared:
+    """Give model and library the same random store replies, and compare how they react."""
+    chance, signed = walk.chance, list[Signature]()
+
+    def choose(setting: Setting, p: Process) -> Choice:
+        late, possible = p.at == "await_full" and chance.random() < 0.5, _moves(setting, walk.rank, p)
+        move = possible[place := chance.randrange(len(possible)) if p.at == "arrive" else 0]
+        lost = move.op[0] not in REPLYLESS and chance.random() < 0.08
+        return Choice(move.name, place, None if lost else _reply(walk, p, move, signed), lost, late)
+
+    return compare(_walked(*walk[:3], choose))
+
+
+def loaded(stored: Mapping[str, Any]) -> Walked:
+    """The model's steps under the replies of a trace. It raises any error for a damaged one."""
+    rank, size, least = (operator.index(stored[name]) for name in ("rank", "world_size", "min_ranks"))
+    if not (0 <= rank < size and 0 < least <= size):
+        raise ValueError(f"no job has rank {rank}, world_size {size} and min_ranks {least}")
+    choices = (Choice(**_rebuilt(itf.decode(each), outermost=True)) for each in stored["replies"])
+    walked = _walked(rank, size, least, lambda *_: next(choices, None))
+    for step in walked.steps:  # a malformed reply is to fail here, and not as a difference
+        str(step), step.choice.lost or _as_the_library_gets_it(step.action), model_view(step.after)
+    return walked
+
+
+def _rebuilt(value: Any, *, outermost: bool = False) -> Any:
+    """A decoded value, with the model's records in place of dictionaries."""
+    if isinstance(value, dict):
+        fields = {name: _rebuilt(part) for name, part in value.items()}
+        return fields if outermost else _RECORDS[frozenset(fields)](**fields)
+    return tuple(map(_rebuilt, value)) if isinstance(value, tuple) else value
+
+
+def compare(walked: Walked) -> Compared:
+    """Give the library the replies that the model has had, up to the first step in which they differ."""
+    rank, setting, steps = walked
+    job = {"rank": rank, "world_size": setting.ranks, "min_ranks": setting.min_ranks}
+    store, zero = Memory(), translation.number_text(0)
+    replica, lines = Replica(RankState(*job.values(), nonce=zero, generation=zero), store), []
+    for number, step in enumerate(steps, start=1):
+        try:
+            if number == 1:
+                replica.enter()
+            differences = _take(replica, step, store)
+        except Exception as error:  # noqa: BLE001  (whatever the library raises, the model has not)
+            differences = [raised(error)]
+        if differences:
+            steps = steps[:number]
+            lines = [*differences_in_words(Mismatch(number, step.action, differences, ()), *step.states)][1:]
+            break
+    about = "Drawn replies of the store, with " + ", ".join(f"{name}={value}" for name, value in job.items())
+    return Compared(about, steps, lines, lambda: job | {"replies": [itf.encode(each.choice) for each in steps]})
+
+
+def _take(replica: Replica, step: _Step, store: Memory) -> list[Difference]:
+    choice, before, action, after = step
+    assert action.op is not None
+    if replica.generator is None:
+        replica.advance("o" if action.name == "arrive" else action.op[2].flag)
+    if replica.operation != (wanted := translation.operation(action.name, action.op)):
+        return [Difference("the operation", wanted, replica.operation)]
+    if choice.lost:
+        replica.break_connection(store)
+    else:
+        replica.join_timeout = before.join_timeout
+        try:
+            replica.resume(_as_the_library_gets_it(action))
+        except CorruptStoreError:
+            if after is _CORRUPT:
+                return []
+            raise
+    differences = compare_process(action.rank, after, replica)
+    if after.at == "arrive":
+        replica.deletions.clear()
+    return differences
 
 
 def _as_the_library_gets_it(step: Action) -> object:

@@ -1,8 +1,8 @@
 """Describes a replay's steps and differences in plain words, the same ones that the diagrams of traces use."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from coxless.errors import CorruptStoreError
 from coxless.protocol import Operation
@@ -21,6 +21,23 @@ OFFERED = 20
 """The largest number of the model's other possible steps that a mismatch report lists."""
 _KEY = "the store's key "
 _FIELDS = {**FIELDS, "me": "its name", "written": FIELDS["wrote"], "clean_up": FIELDS["queue"]}
+
+
+class Compared(NamedTuple):
+    """A run of one rank of the library, up to its first difference from a reference."""
+
+    about: str
+    steps: Sequence[object]
+    """Each is its own description."""
+    differences: Sequence[str]
+    """The lines that say what differs in the last step, if anything does."""
+    stored: Callable[[], Mapping[str, Any]]
+    """Returns the run as JSON."""
+
+
+def contrast(what: str, ours: object, theirs: object, reference: str = "model") -> tuple[str, ...]:
+    """The lines that show one difference."""
+    return f"  {what}:", f"    - {reference:15} {ours}", f"    + implementation  {theirs}"
 
 
 def step_in_words(before: State, action: Action, after: State) -> str:
@@ -42,8 +59,7 @@ def differences_in_words(mismatch: Mismatch, before: State, after: State) -> Ite
     """Yield lines that describe the step from `before` to `after`, and each difference between model and library."""
     yield f"{who(mismatch.action)}: {said(before, mismatch.action, after)}: model and implementation differ"
     for difference in mismatch.differences:
-        what, ours, theirs = _difference(difference, mismatch.action)
-        yield from (f"  {what}:", f"    - model           {ours}", f"    + implementation  {theirs}")
+        yield from contrast(*_difference(difference, mismatch.action))
 
 
 def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
@@ -60,7 +76,7 @@ def _difference(difference: Difference, action: Action) -> tuple[str, str, str]:
             name = _KEY + words.key(key)
         elif what == "the reply" and action.op is not None:
             key = action.op[1]
-        elif ", " in what:
+        elif what.startswith("rank ") and ", " in what:
             rank, _, field = what.partition(", ")
             name = f"what {rank} knows ({_FIELDS.get(field, field)})"
         one, other = (texts.in_words(each, key, what) for each in (ours, theirs))
