@@ -17,6 +17,10 @@ class Fence(NamedTuple):
     lists: tuple[Group, ...] = ()
     """Each set of members with which that store may go on."""
 
+    def allows(self, at: At, present: Group, proposed: Group) -> bool:
+        """Whether a rank of that store may propose these members, after the register `at` with the list `present`."""
+        return proposed in self.lists and (proposed == present or self.at == at)
+
 
 class Permit(NamedTuple):
     at: At

@@ -55,7 +55,7 @@ class Server(NamedTuple):
 
     def allows(self, record: Record, proposed: Group) -> bool:
         """Whether the gate lets a rank propose these members after the iteration of `record`."""
-        return proposed in self.permit.lists and (proposed == _listed(record) or self.permit.at == _at(record))
+        return self.permit.allows(_at(record), _listed(record), proposed)
 
 
 class Stores(NamedTuple):

@@ -1,18 +1,14 @@
 """The library follows a move of its store on real TCPStores, with its own gate and fence."""
 
-from contextlib import closing
-
 import pytest
+from click.testing import CliRunner
 
-from coxless.launcher.failover.fence_rules import granted
-from coxless.runtime import permit_gate
 from coxless_model import CounterexampleError, Model, Scenario
-from coxless_model.testing.run import option
+from coxless_model.hypothesis_machine import Watch
 from coxless_traces import Library
-from coxless_traces.conformance.protocol import host, moves
-from coxless_traces.conformance.targets import target
-from tests.project.faults.catalogue.in_failover import FAULTS
-from tests.traces.simulation.mutants import Mutant
+from coxless_traces.cli.hypothesis_command import hypothesis
+from tests.conformance.protocol.library_mutants import Edit, Mutant, apply
+from tests.conformance.protocol.printed import assert_replays
 
 pytestmark = pytest.mark.processes
 
@@ -35,45 +31,52 @@ def test_the_library_follows_a_move_that_leaves_a_rank_behind(library):
     assert library.replay(split()) == len(split().states) - 1
 
 
+GRANTED, SETTLED = "launcher.failover.fence_rules:granted", "launcher.failover.fence_rules:settled"
+ISSUER, GATE = "launcher.failover.permit_issuer:PermitIssuer", "runtime.permit_gate:"
+UNANCHORED = "any((arrived.isdisjoint(each) for each in fence.lists))"
+OF_THE_FENCE = {
+    "one anchored list is enough": (GRANTED, UNANCHORED, "fence.lists and arrived.isdisjoint(sum(fence.lists, ()))"),
+    "only the first list needs an anchor": (GRANTED, UNANCHORED, UNANCHORED.replace("lists", "lists[:1]")),
+    "the last two lists need an anchor": (GRANTED, UNANCHORED, UNANCHORED.replace("lists", "lists[-2:]")),
+    "each member has to come": (GRANTED, "arrived.isdisjoint(each)", "not arrived.issuperset(each)"),
+    "the dead anchor nothing": (GRANTED, "{*proposed, *dead}", "{*proposed}"),
+    "a restored list is an anchor": (GRANTED, "{*proposed, *dead}", "{*proposed, *dead, *listed}"),
+    "the unchanged list is forgotten": (GRANTED, "(listed,) if listed else ()", "()"),
+    "an earlier permit is forgotten": (GRANTED, "(fence.server, fence.at) == (server, at)", "False"),
+    "a new store keeps the old lists": (GRANTED, "(fence.server, fence.at) == (server, at)", "fence.at == at"),
+    "it never settles": (SETTLED, "fence.at != at", "False"),
+    "it settles before the decision": (SETTLED, "fence.at != at", "True"),
+    "a silent member is dead": (f"{ISSUER}._next_fence", "(DEAD, LEFT)", "(DEAD, LEFT, None)"),
+    "a member that has left is alive": (f"{ISSUER}._next_fence", "(DEAD, LEFT)", "(DEAD,)"),
+    "only the first list has dead members": (f"{ISSUER}._next_fence", "fence.lists", "fence.lists[:1]"),
+    "a new store gets the old permit": (f"{ISSUER}.due", "fence.server == term.server", "True"),
+    "a permit is for any list": (f"{GATE}allows", "digest_of(proposed) in permit.digests", "bool(permit.digests)"),
+    "a permit is for any barrier": (f"{GATE}allows", "permit.at == at", "True"),
+}
+OF_THE_GATE = {
+    "it never waits": (f"{GATE}Gate.hold_back", "self._needs_no_permit()", "True"),
+    "it closes the fast path": (f"{GATE}Gate.is_open", "digest in self._permit().digests", "False"),
+    "it trusts an old store's permit": (f"{GATE}Gate.is_open", "client() is self._connection.store", "True"),
+}
+
+
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("bug", OF_THE_FENCE)
+def test_a_wrong_permit_is_found_in_a_run_in_which_the_store_never_moves(library, bug, monkeypatch, tmp_path):
+    apply(Mutant(bug, (Edit(*OF_THE_FENCE[bug]),)), monkeypatch)
+    with pytest.raises(CounterexampleError, match=r"  (the fence|the next fence|whether the gate)"):
+        library.replay(training().suspect(1).advance(), output=tmp_path)
+
+
 @pytest.mark.long
-@pytest.mark.parametrize(
-    ("module", "name", "wrong", "difference"),
-    [
-        (permit_gate, "allows", lambda *_: True, "the gate|the fence"),
-        (permit_gate.Gate, "is_open", lambda _: False, "fast path"),
-        (host, "settled", lambda old, *_: old, "the fence"),
-        (host, "granted", lambda *given: granted(*given[:3], (), *given[4:]), "the fence"),
-    ],
-    ids=["an open gate", "a closed fast path", "no settling", "no unchanged list"],
-)
-def test_the_replay_notices_a_wrong_gate_or_fence(library, monkeypatch, tmp_path, module, name, wrong, difference):
-    monkeypatch.setattr(module, name, wrong)
-    with pytest.raises(CounterexampleError, match=difference):
-        library.replay(split(), output=tmp_path)
-
-
-def failure_of_a_move_between_two_lists():
-    """Rank 0 has a permit to go on without rank 1, and rank 1 alone asks the new store for one."""
-    system, trace = training().suspect(1).advance().move_store()._finished()
-    permitted = max(at for at, action in enumerate(trace.actions) if action.name == "permit")
-    with target("tcp") as store, moves.runs(system, store) as new_run, closing(new_run()) as run:
-        for step in trace.steps[: permitted + 1]:
-            run.take(option(system, *step))
-        assert len(run.state.shared.fence.lists) == 2
-        run.take(next(each for each in run.options() if each.action.name == "move_store"))
-        run.take(next(each for each in run.options() if (each.action.rank, each.action.name) == (1, "follow")))
-        while run.actions[-1].name != "await_permit":
-            own = [each for each in run.options(()) if each.action.rank == 1 and each.after not in run.states]
-            run.take(own[0])
-        return run.failure
-
-
-@pytest.mark.long
-def test_the_replay_notices_a_new_store_that_opens_for_a_member_of_only_one_list():
-    assert failure_of_a_move_between_two_lists() is None
-    (fault,) = (each for each in FAULTS if each.place == "launcher.failover.fence_rules:granted")
-    with Mutant(granted, fault.old, fault.new, None).applied():
-        assert "whether the host could give the permit" in failure_of_a_move_between_two_lists().why
+@pytest.mark.parametrize("bug", ["one anchored list is enough", "only the first list has dead members", *OF_THE_GATE])
+def test_the_command_of_the_manual_finds_a_wrong_fence_or_gate(bug, monkeypatch, tmp_path):
+    apply(Mutant(bug, (Edit(*(OF_THE_FENCE | OF_THE_GATE)[bug]),)), monkeypatch)
+    monkeypatch.setattr(Watch, "is_over", lambda _, shrinking=None: shrinking is not None)
+    words = ["moving", "--target", "tcp", "--seed", "0", "-o", str(tmp_path)]
+    result = CliRunner().invoke(hypothesis, words, catch_exceptions=False)
+    assert result.exit_code == 1
+    assert_replays(result.output, monkeypatch)
 
 
 @pytest.mark.long

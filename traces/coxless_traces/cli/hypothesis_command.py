@@ -15,6 +15,7 @@ from coxless_model.cli.help_pages import Page, PagedCommand, texts
 from coxless_model.cli.next_commands import quoted
 from coxless_model.cli.progress import progress
 from coxless_model.cli.values import Real
+from coxless_model.moves.moving import Moving
 from coxless_model.testing.counterexamples import CounterexampleError
 from coxless_model.testing.drawn_jobs import jobs
 from coxless_model.testing.event_search import search_events
@@ -87,6 +88,9 @@ def hypothesis(context: click.Context, /, what: str, seconds: float | None, **op
     of `vote` and `advance`. A mutant has its own bounds. `savepoints`, `mirrors`, `failover` and their mutants have
     longer runs, with more faults.
 
+    `moving` is the protocol on a store that moves. With a store, it also compares the launcher's permits and the ranks'
+    gate. For each fence that comes about, that includes the permits which a new store would give next.
+
     `--code` has 2 ranks, no crash and no restart unless you ask for them, and up to 1000 runs or 60 seconds. Code that
     cannot be simulated, or of which a property was never checked, gives exit code 2.
 
@@ -146,6 +150,10 @@ def _search(runs: RandomRuns, seconds: float | None, options: dict[str, Any]) ->
                     followed = follow_explicit_examples(runs.store, folder, watch)
                     explicit = f"explicit examples: {followed} runs, no difference\n"  # shown once the spinner is gone
                     compare_replies_and_calls(runs.store, runs.seed, watch, folder)
+            elif runs.in_lockstep and isinstance(runs.system, Moving) and not most:
+                from coxless_traces.conformance.protocol.explicit_examples import follow_a_restored_list
+
+                follow_a_restored_list(new_run, folder, watch)
             first = watch.part(_BEFORE_EVENTS) if events else watch
             hypothesis_machine.check(
                 runs.system,

@@ -1,7 +1,7 @@
 """The explicit examples of `coxless hypothesis` in lockstep: runs that random steps seldom make.
 
 Each guard of the protocol has a shortest run that needs it, among the named traces. One more run is long enough for
-what a crew does only after dozens of iterations.
+what a crew does only after dozens of iterations. For a store that moves, the example is a decision that outlives it.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -9,6 +9,7 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
+from coxless_model.checker.system import ENVIRONMENT
 from coxless_model.hypothesis_machine import Watch
 from coxless_model.registry.lookup import entry_of
 from coxless_model.runs import itf
@@ -39,14 +40,28 @@ def follow_explicit_examples(target: Target, folder: Folder, watch: Watch) -> in
         if watch.is_over():
             break
         runs += 1
-        with closing(LockstepRun(system, target)) as run:
-            take_steps(run)
-        # Some traces go beyond what the protocol promises. The library has to follow them all the same.
-        if run.failure is not None and not run.failure.broken:
-            watch.restart()
-            shorter = shrunk(run.failure, partial(LockstepRun, system, target), partial(watch.is_over, run.failure))
-            raise counterexample(system, shorter, folder, f"Found in {name}, and shrunk.")
+        _compare(name, partial(LockstepRun, system, target), take_steps, folder, watch)
     return runs
+
+
+def follow_a_restored_list(new_run: Callable[[], Run], folder: Folder, watch: Watch) -> None:
+    """Replay a run of `moving` in which ranks learn of a decision only in a new store, which has no permit for it.
+
+    It raises as `follow_explicit_examples` does.
+    """
+    _compare("a run that restores a list", new_run, _restore_after_a_move, folder, watch)
+
+
+def _compare(
+    name: str, new_run: Callable[[], Run], take_steps: Callable[[Run], None], folder: Folder, watch: Watch
+) -> None:
+    with closing(new_run()) as run:
+        take_steps(run)
+    # Some traces go beyond what the protocol promises. The library has to follow them all the same.
+    if run.failure is not None and not run.failure.broken:
+        watch.restart()
+        shorter = shrunk(run.failure, new_run, partial(watch.is_over, run.failure))
+        raise counterexample(run.system, shorter, folder, f"Found in {name}, and shrunk.")
 
 
 def _examples() -> Iterator[tuple[str, Hardened, Callable[[Run], None]]]:
@@ -91,6 +106,22 @@ def _go_on_for_long(run: Run) -> None:
             next(wanted, None)
             or min(options, key=lambda each: ("ran out" in each.action.note, each.action.name != "clean_up"))
         )
+
+
+def _restore_after_a_move(run: Run) -> None:
+    """Rank 0 decides the second iteration and restores it in a new store, as far as the run's bounds allow that."""
+    others = range(1, len(run.state.ranks))
+    while options := [each for each in _calm(run) if each.action.name != "arrive"]:
+        run.take(min(options, key=lambda each: "ran out" in each.action.note))
+    goals = [(rank, "arrive") for rank in others] + [(0, "propose_same_epoch"), (ENVIRONMENT, "move_store")]
+    goals += [(0, "follow"), (0, "restore_register")] + [(rank, name) for rank in others for name in ("follow", "sign")]
+    for rank, name in goals:
+        for _ in range(_AFTERWARDS):
+            wanted = [each for each in run.options(["store_losses"]) if each.action[:2] == (rank, name)]
+            if options := wanted or [each for each in _calm(run) if each.action.rank == rank]:
+                run.take(options[0])
+            if wanted or not options:
+                break
 
 
 def _calm(run: Run) -> list[Option]:

@@ -1,7 +1,7 @@
 """Lockstep replay of the model `moving`: the protocol's generators on one real store for each term.
 
 Each proposal of a new epoch passes the library's `Gate`, on the rank's own connection. `host.py` answers it. Besides
-what `lockstep.py` compares on every store, this compares the fence, and whether the gate opens.
+what `lockstep.py` compares on every store, this compares the fence, whether the gate opens, and the next permits.
 """
 
 from collections.abc import Callable, Iterator
@@ -9,12 +9,12 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import count
 from types import SimpleNamespace
-from typing import NamedTuple, cast
+from typing import NamedTuple
 from unittest import mock
 
 from coxless.launcher.failover.fence_rules import Fence
 from coxless.protocol import ConnectionBroken
-from coxless.protocol.operations import CompareSet, Read, Set
+from coxless.protocol.operations import CompareSet, Read
 from coxless.runtime import permit_gate
 from coxless.runtime.permit_gate import APPLICATION, PERMIT, Gate
 from coxless_model.checker.system import ENVIRONMENT, Action, State, enabled
@@ -22,44 +22,51 @@ from coxless_model.moves.moving import Moving, Stores
 from coxless_model.spec.process import Process
 from coxless_model.spec.values import names
 from coxless_traces import translation
-from coxless_traces.conformance.protocol.host import Host, permit_of
+from coxless_traces.conformance.protocol.host import Host, difference_in_fence, difference_in_permits, shape_of
 from coxless_traces.conformance.protocol.lockstep import Difference, Lockstep, Replica
 from coxless_traces.conformance.protocol.run import LockstepRun
-from coxless_traces.conformance.targets import Line, Target, Wire, target
+from coxless_traces.conformance.targets import Target, Wire, target
 
 
 @contextmanager
 def runs(system: Moving, first: Target) -> Iterator[Callable[[], LockstepRun]]:
     """Yield a factory of runs in lockstep. They begin on the store `first`, and each move goes to a new TCPStore."""
     with ExitStack() as stack:
-        started = [first]
+        started, compared = [first], set[object]()
 
         def store(number: int) -> Target:
             while len(started) <= number:
                 started.append(stack.enter_context(target("tcp")))
             return started[number]
 
-        yield lambda: LockstepRun(system, first, MovingLockstep(system, store))
+        yield lambda: LockstepRun(system, first, MovingLockstep(system, store, compared))
 
 
 class _Store(NamedTuple):
     target: Target
-    line: Line
+    line: Wire
     """That of its launcher."""
     host: Host
 
 
 def _opened(number: int, store: Target) -> _Store:
     line = store.open()
-    return _Store(store, line, Host(number, lambda key: cast("str | None", line.perform(Read("permit", key)))))
+    assert isinstance(line, Wire)
+    return _Store(store, line, Host(number, line))
 
 
 class MovingLockstep(Lockstep):
-    """Runs the library along a run of `moving`. `store` returns the store of each term, by its number."""
+    """Runs the library along a run of `moving`.
 
-    def __init__(self, system: Moving, store: Callable[[int], Target]) -> None:
+    `store` returns the store of each term, by its number. `compared` has the shapes of the fences whose next permits
+    have been found equal, in this run or an earlier one.
+    """
+
+    def __init__(self, system: Moving, store: Callable[[int], Target], compared: set[object]) -> None:
         super().__init__(system, store(0))
-        self._open = store
+        self._open, self._compared = store, compared
+        self._gates: dict[object, tuple[int, Gate]] = {}
+        """For each member, its last gate that was open, with the number of that store."""
         self._stores = [_opened(0, self.target)]
         self._control.close()
         self._fence = Fence()
@@ -74,7 +81,7 @@ class MovingLockstep(Lockstep):
             (store := self._open(len(self._stores))).clear()
             self._stores.append(_opened(len(self._stores), store))
         elif action.name == "settle":
-            self._choose(self._stores[-1].host.settling(self._fence))
+            self._choose(self._stores[-1].host.due(self._fence))
         if action.rank == ENVIRONMENT or action.name == "follow":  # the rank notices at its next operation
             return []
         number, place = before.shared.following[action.rank], int("second process" in action.note)
@@ -93,10 +100,19 @@ class MovingLockstep(Lockstep):
         if action.name != "mark_dead" and _begins_to_train(
             before.ranks[action.rank].processes[place], processes[place]
         ):
-            is_open = _gate(replicas[place]).is_open()
+            is_open = self._is_open(replicas[place], number)
             if is_open != (processes[place].conn == number):
                 return [Difference("whether it may take the fast path", not is_open, is_open)]
         return []
+
+    def _is_open(self, replica: Replica, number: int) -> bool:
+        """Ask the rank's gate in the store `number`. It remembers a permit of an older store, which must not count."""
+        gate, (then, former) = _gate(replica), self._gates.get(replica.state.me, (number, None))
+        if former is not None and then != number:
+            gate._seen = former._seen
+        if is_open := gate.is_open():
+            self._gates[replica.state.me] = number, gate
+        return is_open
 
     def _at_the_gate(self, before: State, action: Action, place: int) -> list[Difference]:
         stores: Stores = before.shared
@@ -105,12 +121,12 @@ class MovingLockstep(Lockstep):
         if not isinstance(proposal := replica.operation, CompareSet) or proposal.step != "propose_new_epoch":
             return [Difference("the operation", "propose_new_epoch", proposal)]
         assert process.record is not None and process.proposal is not None
-        answers: list[Fence | None] = []
+        answers: list[Fence] = []
 
         def host_answers(_: float) -> None:
             replica.line.perform(Read("permit", APPLICATION))  # the application has no reply, and has arrived now
-            answers.append(self._stores[-1].host.granting(self._fence) if number == len(self._stores) - 1 else None)
-            if action.name == "permit" and answers[-1] is not None:
+            answers.append(self._stores[-1].host.due(self._fence) if number == len(self._stores) - 1 else self._fence)
+            if action.name == "permit":
                 self._choose(answers[-1])
 
         # The clock lets the gate look once.
@@ -133,14 +149,14 @@ class MovingLockstep(Lockstep):
         if action.name == "await_permit":
             offered = ((each.rank, each.name, "second process" in each.note) for each in enabled(self.system, before))
             grants = (action.rank, "permit", bool(place)) in offered
-            if grants != (answers[-1] is not None):
+            if grants != (answers[-1] != self._fence):
                 return [Difference("whether the host could give the permit", grants, not grants)]
             replica.break_connection(self.target)
         return []
 
     def _choose(self, fence: Fence) -> None:
         self._fence = fence
-        self._stores[-1].line.perform(Set("permit", PERMIT, permit_of(fence)))
+        self._stores[-1].host.due(fence)  # it publishes the permit
 
     def _contents(self) -> dict[str, str]:
         return {key: text for key, text in super()._contents().items() if key not in (APPLICATION, PERMIT)}
@@ -151,18 +167,15 @@ class MovingLockstep(Lockstep):
             self.target = store.target
             if differences := super()._compare(State(stores.view(number), after.ranks)):
                 return differences
-        server, at, lists = stores.fence
-        wanted = (
-            ("host", server) if lists else None,
-            "" if at is None else f"{translation.number_text(at[0])}:{at[1]}",
-            sorted(tuple(str(translation.member(member)) for member in each) for each in lists),
-        )
-        found = self._fence.server, self._fence.at, sorted(self._fence.lists)
-        return [] if wanted == found else [Difference("the fence", wanted, found)]
+        differences = difference_in_fence("the fence", stores.fence, self._fence)
+        if not differences and stores.fence.lists and (shape := shape_of(stores.fence)) not in self._compared:
+            differences = difference_in_permits(stores.fence)
+            self._compared.update(() if differences else (shape,))
+        return differences
 
 
 def _gate(replica: Replica) -> Gate:
-    """A gate that remembers no earlier permit, as the model's does not."""
+    """A gate that remembers no earlier permit of its store, as the model's does not."""
     assert isinstance(replica.line, Wire)
     return Gate(replica.line.connection, replica.state)
 
