@@ -141,14 +141,19 @@ def _questions(fence: model.Fence, newcomer: Member) -> Iterator[_Question]:
     some = [*_by_lists(fence).values(), newcomer]
     pairs = [(one, other) for one, other in combinations(sorted(some), 2) if one.rank != other.rank]
     groups = dict.fromkeys([*combinations(some, 1), *pairs, *fence.lists, ()])
-    places = [((generation, k), fence.lists[0] if k else ()), ((generation, k + 1), fence.lists[-1])]
+    places: list[tuple[At, Group]] = [
+        ((generation, k), fence.lists[0] if k else ()),
+        ((generation, k + 1), fence.lists[-1]),
+    ]
     for place, proposed in product(places, groups):
         yield _Question(fence.server, *place, proposed)
-    for place, proposed in product([*places, ((generation + 1, 0), ())], groups):
+    places.append(((generation + 1, 0), ()))  # the ranks may found the job anew there
+    for place, proposed in product(places, groups):
         yield _Question(fence.server + 1, *place, proposed)
-    for proposed, other, text in product(some, some[:-1], _HEARTBEATS):
-        if other != proposed:
-            yield _Question(fence.server + 1, *places[0], (proposed,), {other: text})
+    at, listed = places[0]
+    for one, other, text in product(some, some[:-1], _HEARTBEATS):
+        if one != other:
+            yield _Question(fence.server + 1, at, listed, (one,), {other: text})
 
 
 def _difference(fence: model.Fence, question: _Question, host: Host) -> list[Difference]:

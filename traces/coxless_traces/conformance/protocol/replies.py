@@ -156,7 +156,7 @@ def compare(walked: Walked) -> Compared:
     rank, setting, steps = walked
     job = {"rank": rank, "world_size": setting.ranks, "min_ranks": setting.min_ranks}
     store, zero = Memory(), translation.number_text(0)
-    replica, lines = Replica(RankState(*job.values(), nonce=zero, generation=zero), store), []
+    replica, lines = Replica(RankState(rank, setting.ranks, setting.min_ranks, nonce=zero, generation=zero), store), []
     for number, step in enumerate(steps, start=1):
         try:
             if number == 1:
