@@ -1,11 +1,11 @@
 """The naive design as people write it: wait for all active ranks, pick a winner, and let it increment a counter.
 
-Three repairs follow it, and each gets further. The last one passes.
+Three repairs follow it, and each gets further. The last one passes. All go on without a rank whose heartbeat is late.
 
-    coxless hypothesis --code examples/own_code/naive.py:train
-    coxless hypothesis --code examples/own_code/naive.py:own_keys
-    coxless hypothesis --code examples/own_code/naive.py:one_winner --crashes 1 --restarts 1
-    coxless hypothesis --code examples/own_code/naive.py:one_write --crashes 1 --restarts 1
+    coxless hypothesis --code examples/own_code/naive.py:train --drops-late-ranks
+    coxless hypothesis --code examples/own_code/naive.py:own_keys --drops-late-ranks
+    coxless hypothesis --code examples/own_code/naive.py:one_winner --drops-late-ranks --crashes 1 --restarts 1
+    coxless hypothesis --code examples/own_code/naive.py:one_write --drops-late-ranks --crashes 1 --restarts 1
 """
 
 import threading

@@ -98,6 +98,7 @@ class CodeTrace(NamedTuple):
     faults: Sequence[Fault]
     events: Sequence[Event]
     store_in_rank_0: bool = False
+    drops_late_ranks: bool = False
 
     def shown(self) -> Iterator[tuple[Event, str]]:
         """Return the events worth showing, each with a remark on those left out before it, or "".
@@ -170,10 +171,10 @@ def read(given: str) -> CodeTrace | None:
         return None
     try:
         whole = files.parse(text)
-        trace = CodeTrace(*(whole[name] for name in CodeTrace._fields[:-1]))
-        trace = trace._replace(store_in_rank_0=whole.get("store_in_rank_0", False))
+        fields = CodeTrace._field_defaults | whole
+        trace = CodeTrace(*(fields[name] for name in CodeTrace._fields))
         faults, events = [Fault(*each) for each in trace.faults], [Event(*each) for each in trace.events]
-        typed = [(trace, (str, int, int, int, str, str, list, list, bool))]
+        typed = [(trace, (str, int, int, int, str, str, list, list, bool, bool))]
         typed += [(each, (int, int, str, int)) for each in faults]  # type: ignore[misc]
         typed += [(each, (float | int, int, str, str, str, list)) for each in events]  # type: ignore[misc]
         if not all(all(map(isinstance, values, kinds, strict=False)) for values, kinds in typed):

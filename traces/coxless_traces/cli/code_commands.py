@@ -14,7 +14,8 @@ from coxless_model.runs.files import printable
 from coxless_traces.conformance.targets import Target, Torch
 from coxless_traces.simulation.own_code.program import UncheckableCodeError
 
-_BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples", "store_in_rank_0")
+FLAGS = {"store_in_rank_0": "--store-in-rank-0", "drops_late_ranks": "--drops-late-ranks"}
+_BOUNDS = ("ranks", "crashes", "restarts", "iterations", "max_delay", "max_examples", *FLAGS)
 _SECONDS = 60.0
 """The default time limit (s) of a search, used if neither --seconds nor --max-examples is given."""
 
@@ -46,7 +47,7 @@ def search(context: click.Context) -> int:
     seconds = options["seconds"] or (math.inf if options["max_examples"] else _SECONDS)
     bounds |= {"seed": seed, "output": options["output"], "max_seconds": seconds}
     faults = "--crashes {crashes} --restarts {restarts} --max-delay {max_delay:g}".format(**bounds)
-    faults += " --store-in-rank-0" * bounds["store_in_rank_0"]
+    faults += "".join(f" {flag}" for name, flag in FLAGS.items() if bounds[name])
     size = "--ranks {ranks} --iterations {iterations}".format(**bounds)
     click.echo(printable(f"Checking {options['code']} with {size} {faults} --seed {seed}\n"))
     try:
@@ -128,5 +129,5 @@ def _search_command(trace: CodeTrace, code: str) -> str:
     bounds = f"--ranks {trace.ranks} --iterations {trace.iterations} --crashes {crashes} --restarts {trace.restarts}"
     held = -(-sum(each.milliseconds for each in trace.faults if each.kind != "crash") // 1000)
     longer = ["--max-delay", str(held)] * (held > 60)  # the default
-    store = ["--store-in-rank-0"] * trace.store_in_rank_0
-    return command_line(["hypothesis", "--code", argument(code), *bounds.split(), *longer, *store])
+    flags = [flag for name, flag in FLAGS.items() if getattr(trace, name)]
+    return command_line(["hypothesis", "--code", argument(code), *bounds.split(), *longer, *flags])

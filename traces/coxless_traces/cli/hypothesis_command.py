@@ -36,7 +36,15 @@ _BEFORE_EVENTS = 0.75
 def _page(command: click.Command, given: Mapping[str, str]) -> Page:
     search, output = {"The search": ["--seconds", "--max-examples", "--seed"]}, {"Output": ["--output", "--verbose"]}
     if "code" in given:
-        own = ["--code", "--ranks", "--iterations", "--crashes", "--restarts", "--max-delay", "--store-in-rank-0"]
+        own = [
+            "--code",
+            "--ranks",
+            "--iterations",
+            "--crashes",
+            "--restarts",
+            "--max-delay",
+            *code_commands.FLAGS.values(),
+        ]
         groups = {"Your code and its faults": own, **search, **output}
         return Page(f"--code {quoted(given['code'])}", *texts(command, "--code"), groups, own + search["The search"])
     if given.get("what") == "training" and given.get("kind", MODEL) != MODEL:
@@ -71,6 +79,12 @@ def _page(command: click.Command, given: Mapping[str, str]) -> Page:
     is_flag=True,
     callback=code_commands.only_with_code,
     help="With --code: the store ends when rank 0 exits or crashes, as under most launchers.",
+)
+@click.option(
+    "--drops-late-ranks",
+    is_flag=True,
+    callback=code_commands.only_with_code,
+    help="With --code: the code is meant to go on without a live rank after a timeout.",
 )
 @random_options
 @click.pass_context

@@ -92,7 +92,7 @@ def test_a_long_delay_excuses_running_ahead_unless_participants_or_a_property_fo
         return all((1 - rank, number - 1) in entered for rank, number in entered if number)
 
     def broken(train, *properties):
-        runner = Runner(Job(Program(train), ranks=2, restarts=0, iterations=3, properties=properties))
+        runner = Runner(Job(Program(train), 2, restarts=0, iterations=3, properties=properties, drops_late_ranks=True))
         with runner.installed():
             return runner.run([Fault(1, 0, "pause", 11_000)]).trace().broken
 
@@ -228,12 +228,12 @@ def test_each_call_of_the_naive_design_names_the_line_that_makes_it():
 
 @pytest.mark.long
 def test_each_repair_of_the_naive_design_gets_further():
-    two_winners = failure(f"{EXAMPLES}/naive.py:own_keys")
+    two_winners = failure(f"{EXAMPLES}/naive.py:own_keys", drops_late_ranks=True)
     assert {each.rank for each in two_winners.events if "increment_global_iteration" in each.where} == {0, 1}
     check_code(f"{EXAMPLES}/naive.py:one_winner", max_delay=2, max_examples=200)
-    dead_winner = failure(f"{EXAMPLES}/naive.py:one_winner", **RESTART, max_examples=300)
+    dead_winner = failure(f"{EXAMPLES}/naive.py:one_winner", **RESTART, max_examples=300, drops_late_ranks=True)
     assert dead_winner.broken == PROGRESS and "crash" in [each.kind for each in dead_winner.faults]
-    check_code(f"{EXAMPLES}/naive.py:one_write", **RESTART)
+    check_code(f"{EXAMPLES}/naive.py:one_write", **RESTART, drops_late_ranks=True)
 
 
 @pytest.mark.long

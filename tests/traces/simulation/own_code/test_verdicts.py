@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from coxless_model.runs import code_trace
 from coxless_model.runs.code_trace import Fault
 from coxless_traces import UncheckableCodeError, check_code
 from coxless_traces.simulation.own_code.excuses import AHEAD, GAVE_UP, MISSED_THE_END, STORE_LOST
@@ -14,11 +15,12 @@ from coxless_traces.simulation.own_code.job import Job
 from coxless_traces.simulation.own_code.program import Program
 from coxless_traces.simulation.own_code.properties import AGREEMENT, FORWARD, NO_ERROR, PROGRESS
 from coxless_traces.simulation.own_code.runner import Runner
+from coxless_traces.simulation.own_code.search import under_the_faults_of
 from tests.traces.simulation.own_code import programs, timed_programs
 from tests.traces.simulation.own_code.test_check_code import EXAMPLES, RESTART, elsewhere, failure  # noqa: F401
 
 pytestmark = pytest.mark.slow
-IN_RANK_0 = {"store_in_rank_0": True}
+IN_RANK_0, DROPS = {"store_in_rank_0": True}, {"drops_late_ranks": True}
 
 
 def run_of(code, *faults, **job):
@@ -45,7 +47,7 @@ def run_of(code, *faults, **job):
     ],
 )
 def test_a_flaw_that_time_has_not_caused_is_not_excused(name, call, broken):
-    trace = run_of(getattr(timed_programs, name), Fault(1, call, "delay", 14_000)).trace()
+    trace = run_of(getattr(timed_programs, name), Fault(1, call, "delay", 14_000), **DROPS).trace()
     assert trace.broken == broken and re.search("No longer wait would|also happens if no timeout", trace.wrong)
 
 
@@ -64,16 +66,59 @@ SOUND = {
 
 @pytest.mark.parametrize(("name", "excuse"), SOUND.items())
 def test_what_a_timeout_has_caused_is_excused(name, excuse):
-    run = run_of(getattr(timed_programs, name), Fault(1, 2, "pause", 40_000))
+    run = run_of(getattr(timed_programs, name), Fault(1, 2, "pause", 40_000), drops_late_ranks=excuse == AHEAD)
     assert run.violation is None and list(run.excuses.used) == [excuse]
+
+
+@pytest.mark.parametrize(
+    ("name", "call"),
+    [
+        ("counts_a_retry", 3),
+        ("counts_a_retry_and_lists_all", 3),
+        ("retries_the_barrier_of_the_store", 1),
+        ("drops_after_three_tries", 2),
+    ],
+)
+def test_a_rank_that_passes_the_barrier_alone_fails_and_the_failure_names_the_option(name, call):
+    trace = run_of(getattr(timed_programs, name), Fault(1, call, "delay", 40_000)).trace()
+    assert trace.broken == AGREEMENT and "add --drops-late-ranks" in trace.wrong
+
+
+def test_the_option_is_not_offered_for_a_missing_barrier():
+    wrong = run_of(timed_programs.logs_the_time, Fault(1, 1, "delay", 14_000)).trace().wrong
+    assert wrong.endswith("also happens if no timeout expires during a fault")
+
+
+def test_no_option_excuses_a_participant_that_counts_twice():
+    assert "counts twice" in run_of(timed_programs.lists_a_retry, Fault(1, 0, "delay", 14_000), **DROPS).trace().wrong
+
+
+def test_participants_say_by_themselves_that_a_rank_is_dropped():
+    code = f"{EXAMPLES}/with_coxless.py:train"
+    calls = run_of(code).ranks[1].marks[1]  # before it enters its second iteration
+    run = run_of(code, Fault(1, calls - 1, "pause", 40_000))
+    assert run.violation is None and list(run.excuses.used) == [AHEAD]
+
+
+@pytest.mark.parametrize("name", ["retries_with_its_own_key", "retries_one_iteration_behind"])
+def test_an_idempotent_retry_needs_no_excuse(name):
+    for call in (2, 3):
+        run = run_of(getattr(timed_programs, name), Fault(1, call, "delay", 40_000))
+        assert (run.violation, run.excuses.used) == (None, {}) and run.ranks[0].timeouts
+
+
+def test_a_search_finds_a_retry_that_counts_twice_and_its_trace_keeps_the_option():
+    assert not failure(timed_programs.counts_a_retry, max_examples=40).drops_late_ranks
+    run_of(timed_programs.counts_a_retry, Fault(1, 3, "delay", 40_000), **DROPS).trace().write(Path("run.json"))
+    again = under_the_faults_of(code_trace.read("run.json"), f"{timed_programs.__file__}:counts_a_retry")
+    assert again.drops_late_ranks and not again.broken
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("name", "ranks"), list(zip([*SOUND, "stops_after_a_time"], cycle([3, 2]))))
 def test_sound_code_with_timeouts_passes_a_whole_search(name, ranks):
-    assert check_code(getattr(timed_programs, name), ranks=ranks, max_examples=300).startswith(
-        "None of 300 runs failed"
-    )
+    bounds = {"ranks": ranks, "max_examples": 300, "drops_late_ranks": SOUND.get(name) == AHEAD}
+    assert check_code(getattr(timed_programs, name), **bounds).startswith("None of 300 runs failed")
 
 
 def test_a_rank_may_give_up_after_a_last_sleep_that_outlasts_the_delay():
@@ -130,7 +175,7 @@ def yields_once(store, rank, size):
         (slow_and_without_a_barrier, {}, "agreement was never checked, since an iteration takes 100 s"),
         (yields_once, {}, "it enters only one iteration"),
         (programs.starts_from_zero, {"max_seconds": 1e-9}, "no run had a delay"),
-        (timed_programs.drops_by_a_deadline, IN_RANK_0, "the store never ended"),
+        (timed_programs.drops_by_a_deadline, IN_RANK_0 | DROPS, "the store never ended"),
         (programs.restartable, {"crashes": 1, "max_delay": 0, "max_seconds": 1e-9}, "no run had a crash"),
     ],
 )

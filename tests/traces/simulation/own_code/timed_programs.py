@@ -158,6 +158,48 @@ def takes_a_lost_store_for_a_timeout(store, rank, size):
         yield number
 
 
+# --- flawed, but only once a timeout expires
+
+
+def retried(attempt, participants=None):
+    for number in count():
+        while True:
+            try:
+                attempt(f"{number}")
+                break
+            except DistStoreError:
+                pass
+        yield (number, participants(f"{number}")) if participants else number
+        time.sleep(0.1)
+
+
+def meet_by_counting(store, name, rank, size):
+    store.append(f"{name}/arrived", f"{rank}")
+    if len(store.get(f"{name}/arrived")) >= size:
+        store.set(f"{name}/open", "")
+    store.wait([f"{name}/open"], timedelta(seconds=10))
+
+
+def counts_a_retry(store, rank, size):
+    return retried(lambda name: meet_by_counting(store, name, rank, size))
+
+
+def counts_a_retry_and_lists_all(store, rank, size):
+    return retried(lambda name: meet_by_counting(store, name, rank, size), lambda _: range(size))
+
+
+def lists_a_retry(store, rank, size):
+    def listed(name):
+        return store.get(f"{name}/arrived").decode()[:size]
+
+    return retried(lambda name: meet_by_counting(store, name, rank, size), listed)
+
+
+def retries_the_barrier_of_the_store(store, rank, size):
+    """Two of its timeouts outlast each delay."""
+    return retried(lambda name: store.barrier(name, size, timedelta(seconds=35)))
+
+
 # --- sound, unless a timeout expires
 
 
@@ -270,6 +312,20 @@ def exits_on_a_timeout(store, rank, size):
 
 
 # --- sound
+
+
+def retries_with_its_own_key(store, rank, size):
+    return retried(lambda name: meet(store, name, rank, size, 10))
+
+
+def retries_one_iteration_behind(store, rank, size):
+    """A rank may enter an iteration before the others have arrived, but not the next one."""
+
+    def attempt(name):
+        store.wait(keys(int(name) - 1, size) if int(name) else [], timedelta(seconds=10))
+        store.set(f"{name}/{rank}", "1")
+
+    return retried(attempt)
 
 
 def saves_a_checkpoint(store, rank, size):

@@ -7,7 +7,9 @@ from coxless_traces.simulation.own_code.properties import Violation
 
 AHEAD = "a timeout let a rank go on without a delayed one"
 GAVE_UP = "a timeout made a rank give up"
-"""These two hold only if a control run shows that the violation needs the timeout."""
+"""These two hold only if a control run shows that the violation needs the timeout. The first is only for code that
+says that it drops late ranks.
+"""
 MISSED_THE_END = "a rank restarted after another had finished"
 STORE_LOST = "rank 0 crashed, and the store with it"
 

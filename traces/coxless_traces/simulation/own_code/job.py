@@ -19,6 +19,7 @@ class Job(NamedTuple):
     iterations: int
     properties: Sequence[Property] = ()
     store_in_rank_0: bool = False
+    drops_late_ranks: bool = False
 
 
 class Trial(NamedTuple):

@@ -62,6 +62,8 @@ def violation(earlier: Sequence[Entry], new: Entry, expected: Collection[int], w
         return Violation(FORWARD, f"{enters} a second time")
     if participants is not None and rank not in participants:
         return Violation(AGREEMENT, f"{enters}, and is not among its participants {list(participants)}")
+    if participants and len(set(participants)) < len(participants):
+        return Violation(AGREEMENT, f"{enters} with the ranks {list(participants)}, of which one counts twice")
     for other in earlier:
         if participants and other.number == number and other.participants and other.participants != participants:
             theirs = f"rank {other.rank} has entered it with {list(other.participants)}"

@@ -5,7 +5,7 @@ import gc
 import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
@@ -109,7 +109,8 @@ class Run:
     def trace(self) -> CodeTrace:
         job, verdict = self.job, self.violation or Violation("", "")
         bounds = job.ranks, job.restarts, job.iterations
-        return CodeTrace(job.program.name, *bounds, *verdict, self.struck, self.events, job.store_in_rank_0)
+        flags = job.store_in_rank_0, job.drops_late_ranks
+        return CodeTrace(job.program.name, *bounds, *verdict, self.struck, self.events, *flags)
 
     def baseline(self) -> Baseline:
         assert isinstance(self.computer.time, CountedTime)
@@ -336,7 +337,10 @@ class Run:
         # The first iteration after a restart may be to catch up.
         settled = [each.number for each in alive if not each.crashed or each.entered_anew > 1]
         witnesses = [each for each in self.ranks if each.entered and not each.crashed]
-        if not (found := properties.violation(self.entries, new, settled, bool(witnesses))):
+        # A list of participants says by itself whom the code has dropped.
+        kept = [] if self.job.drops_late_ranks else [each for each in settled if each in (new.participants or settled)]
+        found = properties.violation(self.entries, new, settled, bool(witnesses)) or self._passes_alone(new, kept)
+        if not found:
             return
         if sum(each.held for each in self.ranks) < NOTICEABLE:
             self._stop(found)
@@ -346,8 +350,27 @@ class Run:
             witnessed = False
         if inexcusable := properties.violation(self.entries, new, (), witnessed):
             self._stop(inexcusable)
+        counts_gaps = bool(witnesses) and not (self.job.drops_late_ranks or new.participants)
+        if alone := properties.violation(self.entries, new, kept, counts_gaps) or self._passes_alone(new, kept):
+            self.excuses.lacking = AHEAD
+            self._stop(alone)
         if not self.excuses.cover(AHEAD, found):
             self._stop(found)
+
+    def _passes_alone(self, new: Entry, expected: Collection[int]) -> Violation | None:
+        """Return the violation if a rank goes on after a timeout, while another is held before its first store call.
+
+        No fault strikes between a call and a yield. So with a barrier of one call, agreement would need two timeouts.
+        """
+        if len(self.struck) != 1 or not self._pending or self.ranks[new.rank].timed_out is None:
+            return None
+        late = self.ranks[self.struck[0].rank]
+        last = [each.number for each in self.entries if each.rank == late.number][-1:]
+        is_silent = last == [new.number - 1] and late.calls - 1 == late.marks[-1] == self.struck[0].call
+        if not is_silent or late.held < NOTICEABLE or late.number not in expected:
+            return None
+        wrong = f"rank {new.rank} enters iteration {new.number} before rank {late.number}, which is alive, has arrived"
+        return Violation(properties.AGREEMENT, wrong)
 
     def _check_own(self) -> None:
         if self.job.properties:

@@ -28,6 +28,11 @@ CONTROL_BUDGET = 5_000
 """The `budget` of a control run."""
 _NEAR = 40
 """Shrinking moves a fault to the first so many calls, or by so many."""
+_WITHOUT_TIMEOUTS = "That also happens if no timeout expires during a fault"
+_BY_A_TIMEOUT = (
+    "A timeout has let it go on: check that a retry does not count twice. If the code may drop late ranks, add "
+    "--drops-late-ranks (`drops_late_ranks`)"
+)
 
 
 class Runner:
@@ -80,19 +85,19 @@ class Runner:
         if faults and self._baseline is None:
             self.without_faults()
         run = self._once(faults, patience, budget)
+        if run.excuses.lacking == AHEAD:
+            return _explained(run, _WITHOUT_TIMEOUTS if self._refuted(run, {AHEAD}) else _BY_A_TIMEOUT)
         if run.violation or not (claimed := run.excuses.used.keys() & {AHEAD, GAVE_UP}):
             return run
         if self._is_deadlock(run):
             excuse, why = GAVE_UP, "No longer wait would end this"
         elif excuse := self._refuted(run, claimed):
-            why = "That also happens if no timeout expires during a fault"
+            why = _WITHOUT_TIMEOUTS
         else:
             return run
         strict = self._once(faults, patience, budget, Trial(denied={excuse}))
         strict.struck = run.struck  # the later ones may be what refutes the excuse
-        if strict.violation:
-            strict.violation = strict.violation._replace(wrong=f"{strict.violation.wrong}. {why}")
-        return strict
+        return _explained(strict, why)
 
     def _once(self, faults: Sequence[Fault], patience: int = 0, budget: float = math.inf, trial: Trial = USUAL) -> Run:
         limits = patience or self.patience, budget
@@ -160,6 +165,12 @@ class Runner:
                 run, candidates = other, _simpler(other.struck, self.job.ranks)
             tried.add(faults)
         return run
+
+
+def _explained(run: Run, why: str) -> Run:
+    if run.violation:
+        run.violation = run.violation._replace(wrong=f"{run.violation.wrong}. {why}")
+    return run
 
 
 def _simpler(faults: Sequence[Fault], ranks: int) -> Iterator[tuple[Fault, ...]]:

@@ -136,6 +136,7 @@ def check_code(
     seed: int = 0,
     output: str | os.PathLike[str] = ".",
     store_in_rank_0: bool = False,
+    drops_late_ranks: bool = False,
 ) -> str:
     """Check your own code under delays, crashes and restarts, and return a text on what was checked.
 
@@ -149,11 +150,12 @@ def check_code(
       switches for each rank. Nor does it return early, in place of an exception.
     - No exception.
 
-    After delays of 0.1 s in all, a timeout may excuse a rank that runs ahead or gives up. The run is then repeated with
-    clocks and timeouts that stand still during its faults, and fails if the violation stays. It also fails if no longer
-    wait would have ended a deadlock. Giving up is excused too after a restart that misses the end of the job, and after
-    a crash that ends the store. Nothing excuses participants that differ, or an error such as `AssertionError` or
-    `KeyError`. To forbid running ahead, add a property on `History.entries`.
+    After delays of 0.1 s in all, a timeout may excuse a rank that gives up. It excuses one that goes on without a late
+    rank only with `drops_late_ranks`, or if the participants that it yields leave that rank out. An excused run is
+    repeated with clocks and timeouts that stand still during its faults, and fails if the violation stays. It also
+    fails if no longer wait would have ended a deadlock. Giving up is excused too after a restart that misses the end of
+    the job, and after a crash that ends the store. Nothing excuses participants that differ or repeat, or an error such
+    as `AssertionError` or `KeyError`.
 
     Args:
         train: A generator `train(store, rank, world_size)`, or "FILE.py:FUNCTION". It yields each iteration that it
@@ -171,6 +173,7 @@ def check_code(
         seed: The random seed of the search.
         output: Where a failure is saved: a folder, or a file that ends in .json.
         store_in_rank_0: The store ends when rank 0 exits or crashes. That rank is then not restarted.
+        drops_late_ranks: The code is meant to go on without a live rank after a timeout.
 
     Raises:
         CodeFailure: A run violates a property. It is shrunk and saved.
@@ -189,7 +192,8 @@ def check_code(
         )
     if ranks > 16 or not 0 <= max_delay <= 3600:
         raise ValueError(f"ranks is {ranks} and max_delay {max_delay}: give at most 16 ranks, and 0 to 3600 seconds")
-    runner = Runner(Job(Program(train), ranks, restarts, iterations, tuple(properties), bool(store_in_rank_0)))
+    flags = bool(store_in_rank_0), bool(drops_late_ranks)
+    runner = Runner(Job(Program(train), ranks, restarts, iterations, tuple(properties), *flags))
     with runner.installed():
         first = runner.without_faults()
         found = (
@@ -241,7 +245,8 @@ def under_the_faults_of(trace: CodeTrace, code: str) -> CodeTrace:
 
     Raises UncheckableCodeError if the function cannot be loaded, spins or is not deterministic.
     """
-    runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations, (), trace.store_in_rank_0))
+    flags = trace.store_in_rank_0, trace.drops_late_ranks
+    runner = Runner(Job(Program(code), trace.ranks, trace.restarts, trace.iterations, (), *flags))
     with runner.installed():
         first = runner.without_faults()
         return (runner.confirmed(runner.run(trace.faults)) if trace.faults else first).trace()
