@@ -137,6 +137,12 @@ def test_a_timeout_within_coxless_counts_as_giving_up_too():
     assert run.violation is None and "StoreUnreachableError" in run.excuses.used[GAVE_UP]
 
 
+def test_a_user_without_a_key_gets_none_from_the_simulations_random_numbers(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    assert check_code(f"{EXAMPLES}/with_coxless.py:train", max_examples=1).startswith("None of")
+    assert not (tmp_path / "config").exists()
+
+
 def test_a_crash_runs_no_handler_and_no_finally():
     def each_rank_ends_once(history):
         return all(history.store.get(f"ends of {rank}", b"1") == b"1" for rank in range(2))

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Generator, Sequence
 from functools import partial
 from typing import Any, NoReturn
 
+from coxless.protocol.variables import AUTH_TOKEN, AUTH_TOKEN_PATH
 from coxless_model.runs.code_trace import CodeTrace, Event, Fault
 from coxless_traces.simulation.machine.scheduler import Killed, Process, Task
 from coxless_traces.simulation.network.tcp_store import Server
@@ -127,6 +128,9 @@ class Run:
     def _start(self, rank: Rank) -> None:
         own = {"RANK": rank.number, "LOCAL_RANK": rank.number, "WORLD_SIZE": self.job.ranks}
         variables = Environment(self.computer.real_environment | {name: str(value) for name, value in own.items()})
+        # Else `coxless.join` might make the user's real key, from random numbers that are the same for everybody.
+        variables[AUTH_TOKEN] = "the token of each simulated job"
+        variables.pop(AUTH_TOKEN_PATH, None)
         rank.process = self.computer.process(f"rank{rank.number}", partial(self._main, rank), variables)
         rank.entered_anew, rank.timed_out, self._rank_of[rank.process] = 0, None, rank
         if self.job.store_in_rank_0 and rank.number == 0:
