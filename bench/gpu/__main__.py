@@ -13,15 +13,17 @@ from bench import command_line, gpu, print_and_save, provenance
 from bench.gpu.checkpoint import SPAN, checkpoint
 from bench.gpu.jobs import Run
 from bench.gpu.kill import kill
+from bench.gpu.large import large
+from bench.gpu.phases import phases
 from bench.gpu.steps import TITLES, host, steps
 
-PARTS = "host", "steps", "kill", "checkpoint"
+PARTS = "host", "steps", "phases", "kill", "checkpoint", "large"
 
 
 @click.command(help=gpu.__doc__)
 @click.argument("parts", nargs=-1, type=click.Choice(PARTS))
 @click.option("--torchft", default=sys.executable, help="The Python that has torchft.  [default: this one]")
-@click.option("--model", "models", type=click.Choice(list(TITLES)), multiple=True, help="Of `steps`.  [default: all]")
+@click.option("--model", "models", type=click.Choice(list(TITLES)), multiple=True, help="To time.  [default: all]")
 @click.option("--ranks", "sizes", type=click.IntRange(1, 2), multiple=True, help="Of `steps`.  [default: both]")
 @click.option("--seconds", default=6.0, show_default=True, help="For the blocks of one row, unless three take longer.")
 @click.option("--kills", type=click.IntRange(1), default=2, show_default=True, help="For each system.")
@@ -54,8 +56,10 @@ def main(
     tables: dict[str, Iterator[str]] = {
         "host": host(run, seconds),
         "steps": steps(run, models or list(TITLES), sorted(set(sizes or (1, 2))), seconds),
+        "phases": phases(run, models or list(TITLES)),
         "kill": kill(run, kills),
         "checkpoint": checkpoint(run, interval, checkpoints),
+        "large": large(run, seconds, interval, checkpoints),
     }
     for part in dict.fromkeys(parts or PARTS):
         began = time.monotonic()

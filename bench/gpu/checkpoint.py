@@ -1,7 +1,7 @@
 """The part `checkpoint`: what checkpoints cost one rank that trains a GPT of 1.3 billion weights with AdamW."""
 
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -13,14 +13,16 @@ SPAN = 3
 """The steps over which a pause may be spread: that which ends at the checkpoint's position, and the next two."""
 
 
-def checkpoint(run: Run, interval: int, checkpoints: int) -> Iterator[str]:
+def checkpoint(
+    run: Run, interval: int, checkpoints: int, model: str = "gpt-large", systems: Iterable[str] = SYSTEMS
+) -> Iterator[str]:
     title = (
         f"A checkpoint every {interval} steps. The pause is what the {SPAN} steps around it take beyond the median "
         "step. *Before* is the same for the steps since the last pause, in which a system prepares its memory or "
         "writes. The training never waits for the disk:"
     )
     yield from head(title, "system", "state, GB", "step, ms", "checkpoint", "pause, s", "before, s")
-    with started(run, [(system, "gpt-large", 1) for system in SYSTEMS], interval=interval) as jobs:
+    with started(run, [(system, model, 1) for system in systems], interval=interval) as jobs:
         for job in jobs:
             yield from _rows(job, interval, checkpoints)
             job.end()  # in its last write

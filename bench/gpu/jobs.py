@@ -48,9 +48,17 @@ class Job:
         self.ranks: list[tuple[subprocess.Popen[str], TextIO, Path]] = []
         self.has_failed = (place.system, place.size) in run.hung
         for rank in range(0 if self.has_failed else place.size):
-            self._start(place._replace(rank=rank))
+            self.ranks.append(self._start(place._replace(rank=rank)))
 
-    def _start(self, place: Place) -> None:
+    def restart(self, rank: int) -> None:
+        """Replace a rank that has died. Its first answer says that it has its model."""
+        if not self.has_failed:
+            process, pipe, _ = self.ranks[rank]
+            with suppress(BrokenPipeError), process, pipe:
+                pass
+            self.ranks[rank] = self._start(self.place._replace(rank=rank))
+
+    def _start(self, place: Place) -> tuple[subprocess.Popen[str], TextIO, Path]:
         environment = MALLOC | {"OMP_NUM_THREADS": "1", "TORCHINDUCTOR_COMPILE_THREADS": "4"} | os.environ
         environment |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo", "TORCHFT_USE_OTEL": "false"}
         environment |= {"HF_HUB_OFFLINE": "1", "PYTHONUNBUFFERED": "1", "PYTHONDONTWRITEBYTECODE": ""}
@@ -59,7 +67,7 @@ class Job:
         python = self.run.torchft if place.system == "torchft" else sys.executable
         log = self.run.logs / f"{Path(place.folder).name}-rank{place.rank}.txt"
         mine, theirs = os.pipe()
-        with log.open("w") as output:
+        with log.open("a") as output:
             process = subprocess.Popen(
                 [python, "-m", "bench.gpu.rank", json.dumps(place), str(theirs)],
                 stdin=subprocess.PIPE,
@@ -70,7 +78,7 @@ class Job:
                 pass_fds=[theirs],
             )
         os.close(theirs)
-        self.ranks.append((process, os.fdopen(mine), log))
+        return process, os.fdopen(mine), log
 
     def send(self, *order: object) -> None:
         if (self.place.system, self.place.size) in self.run.hung:

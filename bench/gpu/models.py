@@ -105,5 +105,6 @@ MODELS: dict[str, Callable[[int, bool], tuple[nn.Module, Loss]]] = {
     "lora": lora,
     "gpt-small": partial(gpt, 6, 512, 64, 4096, 12),
     "gpt-large": partial(gpt, 24, 2048, 1024, 50_304, 8),
+    "gpt-huge": partial(gpt, 31, 2560, 1024, 50_304, 2),
 }
 """Each takes the number of ranks, and whether to be tiny."""

@@ -12,7 +12,9 @@ import signal
 import sys
 import time
 import traceback
+from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -49,6 +51,24 @@ class Rank:
         """The seconds of each step, without clipping."""
         return [self.train(1, clips=False) for _ in range(steps)]
 
+    def phases(self, steps: int) -> list[list[tuple[float, float]]]:
+        """For each step, the seconds of its four phases, on the GPU's clock and on the host's."""
+        work, marks = self.work, list[tuple[Any, float]]()
+
+        def mark(*_: object) -> None:
+            event = torch.cuda.Event(enable_timing=True) if work.on_gpu else None
+            marks.append((event and torch.cuda.current_stream().record_event(event), time.perf_counter()))
+
+        unmarked, work.mark = work.mark, mark
+        with work.optimizer.register_step_pre_hook(mark), work.optimizer.register_step_post_hook(mark):
+            self.train(steps + 3, clips=True)
+        work.mark = unmarked
+        spans = [
+            (first.elapsed_time(second) / 1e3 if first else ended - began, ended - began)
+            for (first, began), (second, ended) in pairwise(marks)
+        ]
+        return [spans[4 * step : 4 * step + 4] for step in range(2, steps + 2)]  # in two, the host gets ahead
+
     def peak(self, clips: bool) -> int:
         """The most bytes that tensors take on the GPU during a step."""
         if not self.work.on_gpu:
@@ -71,9 +91,16 @@ class Rank:
     def compile(self) -> None:
         self.work.model.compile()
 
+    def _state(self) -> list[torch.Tensor]:
+        states = [self.work.optimizer.state[each] for each in self.work.trained]
+        return [*self.work.model.parameters(), *(state[name] for state in states for name in sorted(state))]
+
     def state_bytes(self) -> int:
-        moments = [each for state in self.work.optimizer.state.values() for each in state.values()]
-        return sum(each.nbytes for each in (*self.work.model.parameters(), *moments))
+        return sum(each.nbytes for each in self._state())
+
+    def checksum(self) -> int:
+        """Of the bits of the weights and the moments."""
+        return hash(tuple(int(each.detach().view(torch.int32).sum()) for each in self._state()))
 
     def await_checkpoint(self) -> None:
         self.work.await_checkpoint()
@@ -92,6 +119,17 @@ class Rank:
             pass
         self.work.synchronize()
         return time.monotonic() - float(struck.read_text())
+
+    def regain(self) -> tuple[float, int]:
+        """Train until an update has all ranks again. Return the seconds of that step, and its peak as in `peak`."""
+        while True:
+            if self.work.on_gpu:
+                torch.cuda.reset_peak_memory_stats()
+            began = time.monotonic()
+            size = next(self.updates) or next(self.updates)  # a restarted rank yields 0 once it has the state
+            self.work.synchronize()
+            if size == self.work.place.size:
+                return time.monotonic() - began, torch.cuda.max_memory_allocated() if self.work.on_gpu else 0
 
 
 def serve(place: Place, descriptor: int) -> None:

@@ -24,14 +24,18 @@ class Work:
         with self.device:
             self.model, self._loss = MODELS[place.model](place.size, place.tiny)
         self.trained = [each for each in self.model.parameters() if each.requires_grad]
-        self.optimizer = torch.optim.AdamW(self.trained, lr=1e-5, fused=True)
+        # With a third moment, two ranks with 40 GB of state have room for their gradients and buckets on one H200.
+        self.optimizer = torch.optim.AdamW(self.trained, lr=1e-5, fused=True, amsgrad=place.model == "gpt-huge")
         self.clips = False
         """Whether a step clips its gradients. On `DataParallel` it then also reports its loss."""
         self.before_backward: Callable[[], object] = lambda: None
+        self.mark: Callable[..., None] = lambda *_: None
+        """Called before the forward pass, and after the clipping."""
         self.await_checkpoint: Callable[[], object] = lambda: None
         """Waits until the last checkpoint is on the disk. A system that saves replaces it."""
 
     def forward(self, model: nn.Module) -> Tensor:
+        self.mark()
         with torch.autocast(self.device.type, torch.bfloat16, enabled=self.on_gpu):
             return self._loss(model)
 
@@ -42,6 +46,7 @@ class Work:
     def clip(self) -> None:
         if self.clips:
             nn.utils.clip_grad_norm_(self.trained, 1.0)
+        self.mark()
 
     def synchronize(self) -> None:
         """Wait for the computation. A checkpoint's copies on another stream go on."""

@@ -66,3 +66,5 @@ def test_all_parts_give_their_rows_although_torchft_cannot_start(tmp_path):
     assert column(results["steps"], "coxless / plain")[0] > 0 and "| failed |" in results["steps"]
     assert column(results["kill"], "coxless, s")[0] > 0
     assert column(results["checkpoint"], "checkpoint") == [1, 2, 1, 2]
+    assert len(column(results["phases"], "until the update")) == 3
+    assert "| equal |" in results["large"] and "failed" not in results["large"]
