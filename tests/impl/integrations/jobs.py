@@ -23,7 +23,7 @@ class Job:
         self.script, self.folder = HERE / f"with_{script}.py", folder
         folder.mkdir(exist_ok=True)
 
-    def run(self, *flags, code=0, cold=False, **options):
+    def run(self, *flags, code=0, cold=False, patience=400, **options):
         launcher = "-m", "coxless", "run", "--ranks", str(options.get("ranks", 3)), "--backoff", "0", *flags
         command = sys.executable, *(() if options.get("plain") else launcher), self.script
         variables = os.environ | {"OPTIONS": json.dumps(options), "OMP_NUM_THREADS": "1", "TMPDIR": str(self.folder)}
@@ -31,7 +31,7 @@ class Job:
             start = subprocess.Popen if cold else WithTrainers
             process = start(command, cwd=self.folder, env=variables, stdout=output, stderr=output)
         try:
-            ended = process.wait(400)
+            ended = process.wait(patience)
         finally:
             process.kill()
         self.output = log.read_text()

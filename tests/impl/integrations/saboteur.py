@@ -34,6 +34,12 @@ def strike(place, step):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
+def overflow(loss, step):
+    """Make the gradients of the step that the options name infinite."""
+    if step == OPTIONS.get("overflow") and loss.requires_grad:
+        loss.register_hook(lambda gradient: gradient * float("inf"))
+
+
 def await_return(step):
     """Let a rank that was killed some steps ago come to its loop, so that it returns before the training ends."""
     for number, (_, rank, at, *_) in enumerate(OPTIONS.get("faults", []) if OPTIONS.get("awaits") else []):

@@ -7,8 +7,9 @@ import torch
 import torchmetrics
 from lightning.pytorch.callbacks import EarlyStopping, LearningRateMonitor, ModelCheckpoint, WeightAveraging
 from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.plugins import MixedPrecision
 from lightning.pytorch.plugins.io import TorchCheckpointIO
-from saboteur import BATCH, IS_PLAIN, OPTIONS, RANK, arrive, await_return, note, strike
+from saboteur import BATCH, IS_PLAIN, OPTIONS, RANK, arrive, await_return, note, overflow, strike
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -25,6 +26,7 @@ class Classifier(L.LightningModule):
         strike("forward", self.global_step)
         x, y = batch
         loss = nn.functional.cross_entropy(logits := self.net(x), y)
+        overflow(loss, self.global_step)
         self.train_accuracy(logits, y)
         self.log("loss", loss, on_epoch=True, prog_bar=True)
         self.log("rows", float(len(y)), on_step=False, on_epoch=True, reduce_fx="sum")
@@ -79,7 +81,7 @@ class Watcher(L.Callback):
         if (number + 1) % trainer.accumulate_grad_batches == 0 or trainer.is_last_batch:
             strike("committed", trainer.global_step)
             self.losses.append(float(outputs["loss"]))
-            note("update", step=trainer.global_step)
+            note("update", step=trainer.global_step, device=trainer.lightning_module.device.type)
 
     def on_train_epoch_end(self, trainer, _):
         self.epochs.append(trainer.current_epoch)
@@ -111,7 +113,10 @@ def main():
     callbacks += [WeightAveraging()] if OPTIONS.get("averaging") else []
     settings = {"max_epochs": 3, "accumulate_grad_batches": 2, "gradient_clip_val": 0.3, "log_every_n_steps": 1}
     settings |= {"enable_model_summary": False, **OPTIONS.get("arguments", {})}
-    trainer = L.Trainer(strategy=strategy, callbacks=callbacks, logger=CSVLogger("."), plugins=[Struck()], **settings)
+    device = "cuda" if torch.cuda.is_available() else "cpu"
+    scaler = torch.amp.GradScaler(device, OPTIONS["scale"]) if "scale" in OPTIONS else None
+    plugins = [Struck(), *([MixedPrecision("16-mixed", device, scaler)] if scaler else [])]
+    trainer = L.Trainer(strategy=strategy, callbacks=callbacks, logger=CSVLogger("."), plugins=plugins, **settings)
     loader = DataLoader(data(OPTIONS.get("samples", 53), 0), BATCH, **{"shuffle": True} | OPTIONS.get("loader", {}))
     trainer.fit(model := Classifier(OPTIONS.get("rate", 0.05)), loader, tests, ckpt_path=OPTIONS.get("resume"))
     strike("save_model", 0)
@@ -120,6 +125,7 @@ def main():
         "weights": model.state_dict(),
         "log": {name: float(each) for name, each in trainer.callback_metrics.items()},
         "state": [trainer.global_step, trainer.current_epoch, Path(saver.best_model_path).name],
+        "scale": scaler and scaler.get_scale(),
         "callbacks": [watcher.begun, watcher.ended, watcher.epochs, watcher.losses, stopper.wait_count],
     }
     torch.save(result, f"result-{RANK}.pt")

@@ -4,7 +4,7 @@ import random
 
 import torch
 import transformers
-from saboteur import BATCH, IS_PLAIN, OPTIONS, RANK, arrive, await_return, note, strike
+from saboteur import BATCH, IS_PLAIN, OPTIONS, RANK, arrive, await_return, note, overflow, strike
 
 if OPTIONS.get("group"):
     torch.distributed.init_process_group("gloo")
@@ -37,7 +37,7 @@ class Watcher(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         self.ended += 1
         strike("committed", state.global_step)
-        note("update", step=state.global_step)
+        note("update", step=state.global_step, device=args.device.type)
 
     def on_log(self, args, state, control, logs, **_):
         self.losses += [logs["loss"]] if "loss" in logs else []
@@ -49,6 +49,8 @@ class Struck:
     def compute_loss(self, model, *arguments, **named):
         strike("forward" if model.training else "evaluation", self.state.global_step)
         result = super().compute_loss(model, *arguments, **named)
+        if model.training:
+            overflow(result, self.state.global_step)
         if OPTIONS.get("logs"):
             self.log({"first token": arguments[0]["input_ids"][:, 0].float().mean().item()})
         return result
@@ -144,6 +146,8 @@ def main():
     trainer = type("Trainer", (Struck, *BASES, base), {})(
         model_of(), args=args, train_dataset=train, eval_dataset=test, **named
     )
+    if "scale" in OPTIONS:
+        trainer.accelerator.scaler._init_scale = OPTIONS["scale"]
     trainer.train(resume_from_checkpoint=OPTIONS.get("resume"))
     trainer.save_model("model")
     state, timings = trainer.state, ("runtime", "second", "flos", "_time")
@@ -151,6 +155,7 @@ def main():
         "weights": {name: each.float().cpu() for name, each in trainer.model.state_dict().items()},
         "log": [{name: each[name] for name in each if not name.endswith(timings)} for each in state.log_history],
         "state": [state.global_step, state.epoch, state.best_metric, state.best_model_checkpoint],
+        "scale": trainer.accelerator.scaler and trainer.accelerator.scaler.get_scale(),
         "callbacks": [watcher.begun, watcher.ended, watcher.losses, callbacks[1].early_stopping_patience_counter],
     }
     torch.save(result, f"result-{RANK}.pt")
