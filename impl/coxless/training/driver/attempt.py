@@ -36,6 +36,7 @@ from coxless.training.driver.replica import Replica, place_of
 from coxless.training.driver.retry_budget import first_line
 from coxless.training.group.bucket import with_strides_of
 from coxless.training.group.crew_interface import CrewLike
+from coxless.training.group.pending_work import without_frames
 from coxless.training.group.streams import record_events, sticky_error
 from coxless.training.health.quarantine import SumCadence
 from coxless.training.machine.state import Need, Plan, Verdict
@@ -312,7 +313,7 @@ class Attempt:
             self.pending_buffers.show()
 
     def _fail(self, error: CollectiveError) -> None:
-        self.failure, self._connected = error, False
+        self.failure, self._connected = without_frames(error), False
         self._host.participants.close_group()  # so that the collectives of the other ranks fail at once
 
     # -- the collectives
@@ -613,7 +614,7 @@ class Attempt:
         if self.failure is None:
             self._agree()
         self.pending_buffers.hide()
-        self._log, self._means, self._parcel = [], list, {"log": []}
+        self._log, self._means, self._parcel, self._begun = [], list, {"log": []}, None
         if self.failure is not None:
             self._fail(self.failure)
             raise self.failure

@@ -119,6 +119,17 @@ class Background:
         # The completed collectives go out of scope here, so their process groups are destroyed on this thread.
 
 
+def without_frames[E: BaseException](error: E) -> E:
+    """Returns the error of a collective, stripped of the frames that it was raised in, so that it can be kept.
+
+    Those frames refer to the process group and to buckets, and to the error's keeper. That cycle would last until the
+    next full garbage collection, which may be hours away.
+    """
+    if error.__suppress_context__:
+        error.__context__ = None
+    return error.with_traceback(None)
+
+
 def drop_gloo(owned: list[Any], background: Background, *, abort: bool) -> None:
     """Destroys a Gloo backend on another thread, since that takes 10 ms for each connection.
 

@@ -17,6 +17,7 @@ from coxless._internal.pytorch.gradient_hooks import GradientHook
 from coxless.errors import CollectiveError
 from coxless.training.group.bucket import Bucket, bucket_dtype, buckets
 from coxless.training.group.epoch_group import EpochGroup
+from coxless.training.group.pending_work import without_frames
 from coxless.training.group.streams import side_stream
 from coxless.training.reports import Number
 from coxless.training.step import Step
@@ -182,7 +183,7 @@ class Reducer:
                     self.buckets[self._next].look(self._sent[0])
                     self._start(*self._sent)
             except CollectiveError as error:
-                self.failure, self.step = error, None  # it must not be raised in the loop body
+                self.failure, self.step = without_frames(error), None  # it must not be raised in the loop body
                 return
 
     def _is_stale(self, row: Row) -> bool:
