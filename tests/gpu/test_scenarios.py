@@ -72,7 +72,8 @@ def launch(gpus, scenario):
     if len(scenario.kinds) > 1:
         flags += ("--standby",)
     if len(scenario.kinds) == 10:
-        variables["USAGE"] = 1
+        # NCCL's diagnostic service dials each dead peer for 60 s, with a socket that it then closes.
+        variables |= {"USAGE": 1, "NCCL_RAS_ENABLE": 0}
     if scenario.seconds > 50:
         gpus = gpus.for_long_jobs()
     if "sharded" in scenario.options:
