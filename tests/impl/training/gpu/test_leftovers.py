@@ -50,9 +50,10 @@ def train(body, place):
     return seen
 
 
+@pytest.mark.long_after_first
 @pytest.mark.parametrize(
     ("body", "place"),
-    [("plain", "before the pass"), ("average", "before the pass"), ("with", "in a collective")],
+    [("average", "before the pass"), ("plain", "before the pass"), ("with", "in a collective")],
 )
 def test_the_survivors_of_a_kill_keep_nothing_of_their_old_group(crew, body, place):
     for before, more in crew(3, partial(train, body, place)).results[:2]:
