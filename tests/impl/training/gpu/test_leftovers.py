@@ -10,17 +10,22 @@ from functools import partial
 import pytest
 
 import coxless
-from coxless.training import DataParallel
+from coxless._internal.introspection.heap import instances
+from coxless.training import DataParallel, EpochGroup
+from coxless.training.group.bucket import Bucket
+from coxless.training.group.sentinel import Sentinel
+from coxless.training.update import Averager
+from coxless.training.update.reducer import Reducer
 from coxless_traces.testkit.gpu import FakeNccl, device
 from tests.impl.training.gpu.jobs import TIMEOUT, X, die, is_first_life, loss_of, network, rows_of
 
 pytestmark = pytest.mark.processes
-KINDS = ("EpochGroup", "Sentinel", "FakeNccl", "Averager", "Reducer", "Bucket")
+KINDS = (EpochGroup, Sentinel, FakeNccl, Averager, Reducer, Bucket)
 
 
 def alive():
     device._awaited.clear()  # the imitated device keeps the work that no operator has waited for
-    return Counter(name for each in gc.get_objects() if (name := type(each).__name__) in KINDS)
+    return Counter(type(each).__name__ for each in instances(*KINDS))
 
 
 def train(body, place):
@@ -50,12 +55,12 @@ def train(body, place):
     return seen
 
 
-@pytest.mark.long_after_first
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("body", "place"),
     [("average", "before the pass"), ("plain", "before the pass"), ("with", "in a collective")],
 )
 def test_the_survivors_of_a_kill_keep_nothing_of_their_old_group(crew, body, place):
     for before, more in crew(3, partial(train, body, place)).results[:2]:
-        assert set(before) == set(KINDS)
+        assert len(before) == len(KINDS)
         assert not more

@@ -284,6 +284,30 @@ def test_an_attempt_after_an_error_has_the_memory_of_the_failed_one(
     assert "in forward\n" in caplog.text, "where the error was"
 
 
+@pytest.mark.parametrize("averages", [False, True])
+def test_a_failed_process_group_is_freed_without_the_garbage_collector(store: Any, averages: bool) -> None:
+    def rank(number: int, crew: Crew) -> list[bool]:
+        trainer = DataParallel(crew, *build_with_sgd(number), timeout=TIMEOUT)
+        failed: list[weakref.ref[EpochGroup]] = []
+        trainer.local("failed")
+        for step in trainer.steps(TOTAL):
+            with step:
+                if step.position == 2 and not failed:
+                    failed.append(weakref.ref(trainer._driver.participants.group))
+                    if number:
+                        raise ValueError("once")
+                learn(trainer, step, number)
+                if averages:
+                    step.average()
+        return [group() is None for group in failed]
+
+    gc.disable()
+    try:
+        assert on_ranks(store, rank) == [[True], [True]]
+    finally:
+        gc.enable()
+
+
 def test_an_error_that_comes_every_time_ends_all_ranks_and_says_whose_it_was(store: Any) -> None:
     def rank(number: int, crew: Crew) -> None:
         trainer = DataParallel(crew, *build_with_sgd(number), timeout=TIMEOUT, max_attempts=3)
