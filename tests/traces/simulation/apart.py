@@ -1,13 +1,16 @@
 """A simulation replaces what the library's modules see. Threads that other tests have left must not find that."""
 
+import os
 import pickle
-import subprocess
-import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.forked import Forked
+from coxless_traces.testkit.fork_server import ForkServer
+
+_server = ForkServer(["pytest", "coxless_traces.simulation.generated.search"])
+"""These imports and torch's compiler take longer than most simulations."""
 
 
 def apart[T](function: Callable[..., T], *arguments: object) -> T:
@@ -15,16 +18,18 @@ def apart[T](function: Callable[..., T], *arguments: object) -> T:
     with TemporaryDirectory() as folder:
         file = Path(folder, "call")
         file.write_bytes(pickle.dumps((function, arguments)))
-        with Forked([sys.executable, "-m", __name__, str(file)], stderr=subprocess.PIPE, text=True) as process:
-            try:
-                _, complaints = process.communicate()
-            finally:
-                process.kill()
-        assert process.returncode == 0, complaints
+        pid = _server.start(_call, file, environment=os.environ, output=file)
+        try:
+            while (code := _server.ended().get(pid)) is None:
+                time.sleep(0.02)
+        finally:
+            _server.kill(pid)
+        print(file.with_suffix(".stdout").read_text(encoding="utf-8"), end="")
+        assert code == 0, file.with_suffix(".stderr").read_text(encoding="utf-8")
         result: T = pickle.loads(file.read_bytes())
     return result
 
 
-if __name__ == "__main__":
-    called, given = pickle.loads(Path(sys.argv[1]).read_bytes())
-    Path(sys.argv[1]).write_bytes(pickle.dumps(called(*given)))
+def _call(file: Path) -> None:
+    called, given = pickle.loads(file.read_bytes())
+    file.write_bytes(pickle.dumps(called(*given)))
