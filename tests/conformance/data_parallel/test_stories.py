@@ -81,6 +81,7 @@ def test_a_rank_that_returns_with_the_result_after_the_end_does_not_become_a_sec
     assert saved(ends("a loop without restarts to wait for", *faults)[2]) == {(2, 2)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("phase", ["SYNC", "BEGIN"])
 def test_a_break_counts_once_if_the_rank_that_had_missed_it_dies(phase):
     faults = Fault(0, KILL, "VOTE", 0, 0), Fault(1, AGAIN, "COMPUTE", 0, 1), Fault(1, KILL, phase, 0, 1)
@@ -103,6 +104,7 @@ def test_a_script_that_breaks_a_rule_fails_on_all_ranks_with_the_committed_state
     assert {(world.processes, world.rescued.copy[:2]) for world in ends(script.name)[0]} == {((1, 1), (updates,) * 2)}
 
 
+@pytest.mark.slow
 def test_a_transfer_from_holders_that_wait_in_a_sum_does_not_tear_the_last_replica():
     faults = Fault(0, "sync fails only here", "SYNC", 0, 0), Fault(1, KILL, "SYNC", 0, 0)
     assert saved(ends("a loop without restarts to wait for", *faults, ranks=3)[2]) == {(2, 2)}

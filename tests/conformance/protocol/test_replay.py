@@ -66,6 +66,7 @@ def test_a_store_that_lies_is_found_out() -> None:
         replay_walk(system, Forgetful(), seed=1, length=300)
 
 
+@pytest.mark.slow
 def test_the_quiet_iterations_before_a_fault_are_one_line_unless_raw_steps_are_asked_for(tmp_path: Path) -> None:
     path = str(Scenario(2).advance(to=5).crash(1).advance().save(tmp_path / "a.itf.json"))
     words, raw = (CliRunner().invoke(replay, [path, "--target", "memory", *more]).output for more in ([], ["--raw"]))

@@ -120,6 +120,7 @@ def test_a_store_that_dies_is_no_failure_of_the_library(monkeypatch: pytest.Monk
     assert "the store at 127.0.0.1:1 does not answer" in result.output
 
 
+@pytest.mark.slow
 def test_a_full_cache_is_emptied_and_the_search_finds_the_same_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     def found() -> object:
         looking = search.Search(by_name("raise_compare").system, None, 1, length=300)

@@ -85,6 +85,7 @@ def test_a_wait_in_a_collective_ends_in_the_log_although_the_barrier_sees_no_tro
     assert site.run(1) == [(0, "the wait for rank 2 is over after 14 s. Iteration 4 has ranks 0, 1, 2")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("late", "speaker"), [(2, 0), (0, 1)])
 def test_a_slow_rank_with_heartbeats_is_named_once(site, late, speaker):
     for rank in range(3):
@@ -153,6 +154,7 @@ def test_a_rank_does_not_repeat_what_its_launcher_logs(site, tmp_path: Path):
     ]
 
 
+@pytest.mark.slow
 def test_one_rank_logs_a_lost_store_and_its_return(site):
     in_iteration_3(site)
     site.server.kill()
@@ -166,6 +168,7 @@ def test_one_rank_logs_a_lost_store_and_its_return(site):
     assert [line.rank for line in site.run(5)] == [0], "the second outage begins anew"
 
 
+@pytest.mark.slow
 def test_a_store_that_has_died_with_the_first_rank_is_logged_by_the_others(site):
     site.clock.kill(in_iteration_3(site)[0])
     site.server.kill()

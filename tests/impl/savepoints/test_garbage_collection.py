@@ -23,6 +23,7 @@ def test_the_setting_is_back_only_after_the_last_of_two_overlapping_pauses(enabl
     assert gc.isenabled() == enabled
 
 
+@pytest.mark.slow
 def test_the_collector_is_off_while_the_state_is_laid_out_and_on_in_each_step(monkeypatch):
     in_savepoints, in_steps, layout = set(), set(), client.Layout
     monkeypatch.setattr(client, "Layout", lambda *given: in_savepoints.add(gc.isenabled()) or layout(*given))

@@ -91,6 +91,7 @@ def test_an_adapter_that_never_allows_a_savepoint_is_named(warned, monkeypatch):
     assert "`adapter` has allowed no savepoint for 4 iterations" in warned()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("methods", "finding"),
     [

@@ -57,6 +57,7 @@ def test_a_string_that_the_training_leaves_alone_is_in_no_checkpoint(launch, tmp
     assert b"public" in stored and b"secret" not in stored
 
 
+@pytest.mark.slow
 def test_a_flag_that_ends_each_launch_is_named_with_a_way_out_that_works(launch, warned, monkeypatch):
     def script(track, fault, last):
         stop = False
@@ -73,6 +74,7 @@ def test_a_flag_that_ends_each_launch_is_named_with_a_way_out_that_works(launch,
     assert [each[:26] for each in warned() if "no effect" in each] == ["--reset stpo has no effect"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["inferred", "explicit"])
 def test_the_row_of_a_named_value_that_is_reset_shows_what_the_first_launch_has_built(
     launch, warned, monkeypatch, mode
@@ -118,6 +120,7 @@ def own_checkpoints(track, fault, folder, steps, load=None):
     return model.weight.item()
 
 
+@pytest.mark.slow
 def test_a_rollback_through_the_scripts_own_file_is_refused_and_its_newest_file_is_none(
     launch, warned, tmp_path_factory
 ):

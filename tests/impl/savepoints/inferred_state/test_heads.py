@@ -34,6 +34,7 @@ def heads(track, fault, value, stop=None, evaluates=False):
     return seen[3:]
 
 
+@pytest.mark.slow
 def test_an_edit_applies_within_the_interrupted_epoch_and_outlasts_a_fault(launch, warned, tmp_path):
     launch(heads, value=1, stop=(1, 1))
     assert disturbed(heads, 0.5, checkpoint=tmp_path) == [(0.5, False), (0.25, True), (0.25, True)]
@@ -42,12 +43,14 @@ def test_an_edit_applies_within_the_interrupted_epoch_and_outlasts_a_fault(launc
     assert {row[-1] for row in table.values()} == {"applies"}
 
 
+@pytest.mark.slow
 def test_an_edit_can_be_taken_back_within_the_same_epoch(launch):
     launch(heads, value=1, stop=(1, 1))
     launch(heads, value=0.5, stop=(1, 2))
     assert launch(heads, value=1) == [(0.5, False), (0.25, True), (0.5, False)]
 
 
+@pytest.mark.slow
 def test_a_head_that_has_used_the_later_weights_is_named_and_not_applied(launch, warned):
     launch(heads, value=1, stop=(1, 1), evaluates=True)
     assert launch(heads, value=0.5, evaluates=True) == [(0.5, False)] * 3
@@ -55,6 +58,7 @@ def test_a_head_that_has_used_the_later_weights_is_named_and_not_applied(launch,
     assert table["optimizer.param_groups[0].lr"] == table["weight"] == ["0.5", "0.5", "0.25", "NOT APPLIED"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("note", ["the same", "a harmless edit"])
 def test_what_a_head_reads_from_the_weights_stays(launch, tmp_path, warned, note):
     def script(track, fault, note="the same"):
@@ -122,6 +126,7 @@ def test_a_value_that_the_loop_changes_too_and_a_tensor_are_named(launch, warned
     assert rows(warned())["noise"] == ["1", "4", "5", "NOT APPLIED"] and rows(warned())["mask"][-1] == "NOT APPLIED"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("reset", "rate"), [("", 0.5), ("optimizer.param_groups[0].lr", 0.25)])
 def test_a_rate_from_between_two_phases_is_named_and_can_be_reset(launch, warned, monkeypatch, reset, rate):
     def script(track, fault, second, steps):

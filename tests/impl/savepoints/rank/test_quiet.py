@@ -9,6 +9,7 @@ from coxless.savepoints._internal.introspection.libraries import is_machinery
 from coxless.savepoints.rank.loops.hooks import watching_use
 
 
+@pytest.mark.slow
 def test_a_compiled_model_does_not_warn_of_the_hook_that_watches_a_resume():
     model = torch.compile(torch.nn.Identity(), backend="eager")
     with warnings.catch_warnings(), torch.compiler.set_stance("force_eager"):

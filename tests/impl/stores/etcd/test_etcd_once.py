@@ -96,6 +96,7 @@ FAULTS = {
 each_fault = pytest.mark.parametrize("faults", FAULTS.values(), ids=FAULTS)
 
 
+@pytest.mark.slow
 @each_fault
 def test_add_counts_once(store: EtcdStore, wire: Wire, faults: list[str]) -> None:
     store.set("n", "10")
@@ -105,6 +106,7 @@ def test_add_counts_once(store: EtcdStore, wire: Wire, faults: list[str]) -> Non
     assert store.add("n", 0) == 11
 
 
+@pytest.mark.slow
 @each_fault
 def test_append_appends_once(store: EtcdStore, wire: Wire, faults: list[str]) -> None:
     wire.faults = list(faults)
@@ -113,6 +115,7 @@ def test_append_appends_once(store: EtcdStore, wire: Wire, faults: list[str]) ->
     assert store.get("k") == b"me,"
 
 
+@pytest.mark.slow
 @each_fault
 def test_a_set_does_not_come_back_over_a_later_one(
     store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]
@@ -145,6 +148,7 @@ def test_a_set_is_not_done_again_when_another_has_overwritten_it_meanwhile(
     assert store.get("k") == b"theirs"
 
 
+@pytest.mark.slow
 @each_fault
 def test_compare_set_knows_whether_it_won(store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]) -> None:
     store.set("k", "old")
@@ -155,6 +159,7 @@ def test_compare_set_knows_whether_it_won(store: EtcdStore, other: EtcdStore, wi
     assert store.get("k") == b"old"  # a late attempt finds the value that it expects, and is too late all the same
 
 
+@pytest.mark.slow
 @each_fault
 def test_compare_set_knows_that_it_lost(store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]) -> None:
     store.set("k", "other")
@@ -165,6 +170,7 @@ def test_compare_set_knows_that_it_lost(store: EtcdStore, other: EtcdStore, wire
     assert store.get("k") == b"old"
 
 
+@pytest.mark.slow
 @each_fault
 def test_compare_set_creates_once(store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]) -> None:
     wire.faults = list(faults)
@@ -189,6 +195,7 @@ def test_a_barrier_counts_once(store: EtcdStore, wire: Wire, faults: list[str]) 
     assert store.get("b") == b"2"
 
 
+@pytest.mark.slow
 @each_fault
 def test_delete_knows_whether_there_was_something(
     store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]
@@ -203,6 +210,7 @@ def test_delete_knows_whether_there_was_something(
     assert not store.delete_key("missing")
 
 
+@pytest.mark.slow
 @each_fault
 def test_many_keys_are_set_once(store: EtcdStore, other: EtcdStore, wire: Wire, faults: list[str]) -> None:
     names = [f"k{n}" for n in range(120)]

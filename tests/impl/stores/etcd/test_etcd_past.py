@@ -96,6 +96,7 @@ READS: dict[str, tuple[Callable[[Store], object], object]] = {
 }
 
 
+@pytest.mark.slow
 @each_number
 @pytest.mark.parametrize("read", READS)
 def test_no_read_is_answered_with_the_past(store: EtcdStore, gateways: list[Gateway], read: str, number: int) -> None:

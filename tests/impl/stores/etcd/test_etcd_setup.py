@@ -178,6 +178,7 @@ def test_a_token_that_has_expired_is_renewed(store: EtcdStore) -> None:
     assert not waiter.is_alive()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("run", "login", "says"),
     [

@@ -20,6 +20,7 @@ def test_an_attempt_that_failed_gives_the_same_batch_and_loads_nothing_again() -
     assert len(dataset.asked) == 3 * BATCH // 2
 
 
+@pytest.mark.slow
 def test_a_batch_from_a_worker_is_not_loaded_again_either() -> None:
     batches = Batches(Numbers(), batch_size=BATCH, num_workers=1)
     first = batches(step_at(0))

@@ -29,6 +29,7 @@ def alone(store, **options):
     return DataParallel(Crew(Harbour(store, 1), 0), *build(0), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("returns", "clips"), [(False, True), (True, False)])
 def test_each_rank_reads_the_loss_of_each_global_batch_through_a_death(store, returns, clips):
     def script(crew):

@@ -130,6 +130,7 @@ def validate(trainer, call, die):
         trainer.once(list) if call == "once" else trainer.sum(1)
 
 
+@pytest.mark.slow
 @each_swap
 @pytest.mark.parametrize(
     ("call", "unwinds"), [("evaluate", False), ("once", False), ("sum", False), ("evaluate", True)]
@@ -149,6 +150,7 @@ def test_a_death_while_an_average_is_swapped_in_changes_neither_weights_nor_aver
     assert_close(job(store, 2, script), plain())
 
 
+@pytest.mark.slow
 @each_swap
 @pytest.mark.parametrize("place", ["before", "evaluate", "once", "after"])
 @pytest.mark.parametrize("copied", [0, 1 << 20], ids=["large", "small"])

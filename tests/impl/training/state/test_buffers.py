@@ -103,6 +103,7 @@ def test_buffers_arrive_where_the_user_sets_the_weights(store: Any) -> None:
     assert [rank.model.seen.item() for rank in ranks] == [5, 5]
 
 
+@pytest.mark.slow
 def test_a_table_that_grew_on_all_ranks_comes_with_the_state(store: Any) -> None:
     def body(trainer: DataParallel, step: Step, rank: int) -> None:
         if step.position >= 2:

@@ -97,6 +97,7 @@ def test_one_tensor_on_a_slow_link_shows_its_progress_on_one_rank_of_each_side(
         assert max(later - earlier for earlier, later in pairwise([0, *seconds])) <= 12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("send", [by_delta, by_broadcast])
 def test_the_same_on_a_fast_link_is_silent(store, caplog, link, send):
     link.bytes_per_second, tree = 100 * MIB, [torch.ones(30 * MIB // 4)]

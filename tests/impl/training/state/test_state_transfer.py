@@ -305,6 +305,7 @@ def test_a_rank_does_not_train_on_with_what_was_too_large_to_be_put_back(
     assert sum("changed what is registered as 'average'" in told for told in caplog.messages) == 1
 
 
+@pytest.mark.slow
 def test_a_rank_that_cannot_load_the_state_is_refused_and_takes_nobody_along(store: Any) -> None:
     first, second, third = with_a_joiner(store, build, prepare=counting({}, broken=True))
     told = refused(third, StateTransferError, first, second)

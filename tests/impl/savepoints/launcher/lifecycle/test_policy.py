@@ -8,6 +8,7 @@ from coxless.savepoints.launcher.lifecycle import effects as do
 from tests.impl.savepoints.launcher.lifecycle.world import STALLS, Job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("every", "upload"), [(1, 0.5), (1, 12.0), (None, 0.5)])
 def test_checkpoints_begin_at_the_interval_whatever_the_write_and_the_savepoints_cost(every, upload):
     job = Job(every=every, upload=upload, pause=5.0, checkpoint_interval=20.0, tick=0.5).run(90)
@@ -16,6 +17,7 @@ def test_checkpoints_begin_at_the_interval_whatever_the_write_and_the_savepoints
     assert len(gaps) == 4 and all(20 <= each <= 22 for each in gaps)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("room", [0, 1e9])
 @pytest.mark.parametrize(("machines", "every", "upload"), [(1, 1, 0.5), (1, 1, 30.0), (2, 1, 3.0), (2, 5, 30.0)])
 def test_each_multiple_of_the_period_is_written_however_slow_the_folder(machines, every, upload, room):

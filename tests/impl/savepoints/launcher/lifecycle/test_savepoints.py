@@ -32,6 +32,7 @@ def test_each_commit_is_on_two_machines_and_the_slots_take_turns(machines):
         ]
 
 
+@pytest.mark.slow
 def test_without_a_fixed_interval_savepoints_take_a_150th_of_the_time():
     job = Job(2, pause=0.5, tick=1.0).run(2100)
     gaps = [later - earlier for earlier, later in pairwise(job[1].times(do.Committed))]
@@ -147,6 +148,7 @@ def test_the_disk_rests_nine_times_as_long_as_the_write_has_taken():
     assert job.checkpoints == [1, 20] and [each.state.checkpoints.complete.step for each in job] == [20, 20]
 
 
+@pytest.mark.slow
 def test_a_write_that_stands_still_is_named_and_frees_its_slot():
     job = Job(upload=STALLS, room=0, tick=1.0).run(70)
     assert [each.failure for each in job[0].effects(do.TellWrite)] == ["the folder has not answered for 60 s"]
@@ -194,6 +196,7 @@ def test_a_finished_job_without_a_checkpoint_folder_writes_nothing():
     assert not Job(steps=3).to_the_end()[0].effects(do.BeginWrite)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machines", [1, 3])
 def test_a_last_checkpoint_that_the_folder_does_not_take_is_rescued(machines):
     job = Job(machines, steps=3, upload=0.0, full=[Target.CHECKPOINT]).to_the_end()

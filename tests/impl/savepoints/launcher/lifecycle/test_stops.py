@@ -43,6 +43,7 @@ def test_a_notice_loses_no_step_if_one_mirror_or_one_write_fits(stopped, mirror,
     assert job.until(lambda: spare.starts)[1].starts[-1] == (step, 3) and step == 8
 
 
+@pytest.mark.slow
 @settings(max_examples=12)
 @given(
     st.integers(1, 3),
@@ -61,6 +62,7 @@ def test_whenever_all_are_stopped_the_last_step_is_in_a_folder(machines, at, mir
     assert preempt(job.run(at)) in job.checkpoints + job.rescued
 
 
+@pytest.mark.slow
 def test_the_plan_waits_for_the_parts_that_the_other_machines_still_write():
     job = Job(3, upload=3.0, least=1).to_step(8)
     job.mirror = 100.0
@@ -173,6 +175,7 @@ def test_launchers_that_lose_the_store_in_a_stop_each_write_their_part_of_the_la
     assert job.to_the_end().checkpoints == [3] and job[0].result == (Outcome.FAILED, "the store is gone")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("slow", "named"),
     [

@@ -65,6 +65,7 @@ class Job:
         raise AssertionError("the job still tries")
 
 
+@pytest.mark.slow
 @many
 @given(SIZES, RESTARTS, KINDS, st.sets(st.integers(0, 7), min_size=1), st.booleans())
 @example(8, 3, "ValueError", set(range(8)), False)

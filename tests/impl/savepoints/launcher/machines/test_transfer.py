@@ -203,6 +203,7 @@ def test_a_call_for_bytes_that_no_slot_has_is_refused(host, wrong):
     assert content(*mirror.pull(source)) == content(*source.slots)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["the peer dies", "its slot is cut short"])
 def test_a_copy_that_breaks_off_is_an_oserror(host, end, monkeypatch):
     source, mirror = host(0, [torch.ones(64 << 20, dtype=torch.uint8)]), host(1)  # more than the sockets buffer

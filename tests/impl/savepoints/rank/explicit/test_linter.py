@@ -98,6 +98,7 @@ def test_a_script_that_resumes_exactly_gets_no_finding(lint, script):
     assert lint(script) == {}
 
 
+@pytest.mark.slow
 def test_the_manuals_loop_resumes_and_its_finding_is_as_printed(lint):
     page = (Path(__file__).parents[5] / "docs/scripts.md").read_text()
     (code,) = re.findall("## Explicit state\n.*?```python\n(.*?)```", page, re.DOTALL)

@@ -234,6 +234,7 @@ def test_a_pass_behind_a_bar_resumes_in_mid_epoch(mode, monkeypatch, capsys):
     assert capsys.readouterr().out.split() == ["1", "2", "3", "3"]
 
 
+@pytest.mark.slow
 def test_a_pass_behind_the_builtin_enumerate_is_repeated_whole_and_named(warned):
     assert updates_with_a_fault_at((1, 2), lambda _, loader: enumerate(loader)) == 6 + 3
     assert updates_with_a_fault_at((1, 2), lambda _, loader: enumerate(bar(loader))) == 6 + 3

@@ -20,6 +20,7 @@ from tests.impl.savepoints.rank.tracked.kit import Keeper, calm, disturbed
 pytestmark = pytest.mark.usefixtures("warned")
 
 
+@pytest.mark.slow
 def test_a_script_that_only_times_its_epochs_decays_its_rate_once(launch, verdicts, warned):
     def epoch():
         start = time.time()
@@ -58,6 +59,7 @@ def script_of(set_up, step, name):
     return namespace["script"]
 
 
+@pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("name", COUNTERS)
 def test_renamed_state_is_a_difference_that_names_it_once(launch, verdicts, name):
@@ -67,6 +69,7 @@ def test_renamed_state_is_a_difference_that_names_it_once(launch, verdicts, name
     assert verdicts[1:] == ["exact"]
 
 
+@pytest.mark.slow
 def test_reset_gives_up_renamed_state(launch, verdicts, warned, monkeypatch):
     launch(script_of(*COUNTERS["old"], "old"), steps=2)
     monkeypatch.setenv("COXLESS_RESET", "old")
@@ -74,6 +77,7 @@ def test_reset_gives_up_renamed_state(launch, verdicts, warned, monkeypatch):
     assert (verdicts, warned()) == (["amended"], [])
 
 
+@pytest.mark.slow
 def test_a_renamed_temporary_and_what_the_loop_adds_need_no_place(launch, verdicts):
     step = "with torch.no_grad(): NAME = 1\n  state.late = meter.late = NAME"
     for steps, name in enumerate(("old", "new"), 2):
@@ -81,6 +85,7 @@ def test_a_renamed_temporary_and_what_the_loop_adds_need_no_place(launch, verdic
     assert verdicts == ["exact"]
 
 
+@pytest.mark.slow
 def test_a_resume_without_what_a_signal_handler_has_assigned_is_amended(launch, verdicts):
     def script(track, fault, steps):
         requests = SimpleNamespace(stop=False)
@@ -111,6 +116,7 @@ def rotating(track, fault, output, epochs):
         Path(last).touch()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "variables"),
     [("inferred", {"queue", "best.path", "last"}), pytest.param("explicit", set(), marks=pytest.mark.long)],

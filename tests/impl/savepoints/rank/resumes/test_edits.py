@@ -70,6 +70,7 @@ def test_an_unfrozen_layer_trains_from_the_checkpoint_on(launch, warned, way):
     assert rows(warned())["0.weight.requires_grad"] == ["False", "False", "True", "applies"]
 
 
+@pytest.mark.slow
 def test_a_checkpoint_that_does_not_tell_who_has_frozen_a_layer_keeps_that_and_says_so(launch, warned, monkeypatch):
     def save_as_before(self, draft):
         built = {key: self._built[key] for key in ("groups", "schedulers", "values", "layers", "is fresh")}
@@ -84,6 +85,7 @@ def test_a_checkpoint_that_does_not_tell_who_has_frozen_a_layer_keeps_that_and_s
     }
 
 
+@pytest.mark.slow
 def test_a_mode_from_the_set_up_yields_to_the_head_of_the_epoch(launch):
     def script(track, fault, evaluates):
         model = nn.Sequential(nn.Dropout(), nn.Dropout()).train(not evaluates)
@@ -137,6 +139,7 @@ def test_a_restart_keeps_the_mode_of_a_block_that_differs_from_its_wrappers():
     assert disturbed(script) == [False, False, False, True]
 
 
+@pytest.mark.slow
 def test_a_memory_format_of_the_loop_is_restored_and_one_of_the_set_up_is_an_edit(launch):
     def script(track, fault, steps, changes_at=None, built=torch.contiguous_format):
         model = nn.Conv2d(2, 3, 2)
@@ -158,6 +161,7 @@ class Stopper(Keeper):
         self.patience, self.waited, self.labels = number, number, {"cat": number}
 
 
+@pytest.mark.slow
 def test_each_kind_of_setting_takes_the_edit_and_each_kind_of_state_stays(launch, warned):
     def script(track, fault, number):
         model, stopper = nn.Linear(1, 1), Stopper(number)
@@ -180,6 +184,7 @@ def test_each_kind_of_setting_takes_the_edit_and_each_kind_of_state_stays(launch
     }
 
 
+@pytest.mark.slow
 def test_a_string_or_a_short_buffer_is_named_and_applies_with_reset(launch, warned, monkeypatch):
     def script(track, fault, steps, weight, **attributes):
         loss, stopper = nn.CrossEntropyLoss(torch.tensor([1.0, weight])), Stopper(0)

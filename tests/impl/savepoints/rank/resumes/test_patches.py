@@ -100,6 +100,7 @@ class LowBit(torch.optim.SGD):
             each.data -= 0.01 * moment.codes.to(moment.dtype)
 
 
+@pytest.mark.slow
 def test_moments_in_a_subclass_of_tensor_resume():
     def script(track, fault):
         seed()
@@ -120,6 +121,7 @@ def consumed(file):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked_at", [None, 1, 4, 5])
 def test_a_flag_file_is_found_only_at_the_step_at_which_it_was_there(tmp_path, asked_at):
     def script(track, fault):
@@ -135,6 +137,7 @@ def test_a_flag_file_is_found_only_at_the_step_at_which_it_was_there(tmp_path, a
     assert disturbed(script, savepoint_every=3) == [asked_at] * (asked_at is not None)
 
 
+@pytest.mark.slow
 def test_a_stop_file_that_has_ended_one_launch_does_not_end_the_next(tmp_path):
     def script(track, fault):
         for step in track().range(6):

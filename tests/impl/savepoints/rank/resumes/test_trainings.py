@@ -101,6 +101,7 @@ def test_another_branch_of_the_script_leads_to_the_same_training(warned):
     assert (disturbed(script), next(_visits("updates")), warned()) == (expected, 9, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tuned", ["lr", "p"])
 def test_a_finished_trial_is_not_given_to_one_with_other_hyperparameters(tuned):
     def trial(track, fault, number):

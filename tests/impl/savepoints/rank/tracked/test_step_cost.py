@@ -51,6 +51,7 @@ def added_calls(track, _, loop):
     return dict(calls_in_steps(track, loop) - plain)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["inferred", "explicit"])
 @pytest.mark.parametrize(("loop", "most"), [("range", 29), ("loader", 40)])
 def test_a_step_between_savepoints_adds_few_calls_and_none_for_each_layer(loop, most, state, warned, monkeypatch):

@@ -2,11 +2,13 @@
 
 import copy
 
+import pytest
 import torch
 
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, outcome, parts, untracked, update
 
 
+@pytest.mark.slow
 def test_a_pending_write_of_the_set_up_does_not_overwrite_the_restored_weights(monkeypatch):
     def write_at_the_next_wait(model):
         pending = [copy.deepcopy(model.state_dict())]
