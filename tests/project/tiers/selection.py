@@ -1,5 +1,6 @@
 """Gives each test a tier, and selects by `--tier` and `--area`."""
 
+import re
 from typing import NamedTuple
 
 import pytest
@@ -32,6 +33,7 @@ class Case(NamedTuple):
 
 
 _NOT_COLLECTED = {ROOT / path for path in NEED_FULL_INSTALL}
+_ALL_LATER = re.compile(r"^pytestmark = (\[[^]]*)?pytest\.mark\.(slow|processes|long)\b", re.MULTILINE)
 _CASES = pytest.StashKey[list[Case]]()
 
 
@@ -47,8 +49,14 @@ def case_of(item):
     return Case(item.nodeid, LONG if "long" in marks else QUICK if is_quick else GATE, costly)
 
 
+def has_no_quick_test(path):
+    """Whether that is known without importing the file, which takes time on each worker."""
+    text = path.read_text(encoding="utf-8") if path.match("test_*.py") else ""
+    return path in _NOT_COLLECTED or (bool(_ALL_LATER.search(text)) and "mark.quick" not in text)
+
+
 def pytest_ignore_collect(collection_path, config):
-    left_out = config.getoption("tier") == QUICK and collection_path in _NOT_COLLECTED
+    left_out = config.getoption("tier") == QUICK and has_no_quick_test(collection_path)
     return left_out or None  # False would overrule pytest's own reasons
 
 

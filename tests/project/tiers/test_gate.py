@@ -15,7 +15,7 @@ from hypothesis import given, settings, strategies
 
 from tests.project.faults.catalogue import FAULTS
 from tests.project.tiers import campaigns, durations
-from tests.project.tiers.selection import LONG
+from tests.project.tiers.selection import LONG, QUICK, has_no_quick_test
 
 
 @pytest.mark.slow
@@ -29,6 +29,12 @@ def test_the_recorded_durations_fit_the_budget(tier, all_cases):
 def test_each_costly_test_of_the_gate_has_a_recorded_duration(all_cases):
     missing = " ".join(durations.unrecorded(all_cases, durations.recorded()))
     assert not missing, f"run: .venv/bin/python -m pytest --record-durations -m 'not long' {missing}"
+
+
+@pytest.mark.slow
+def test_make_test_collects_each_file_that_has_a_quick_test(all_cases):
+    files = {case.nodeid.partition("::")[0] for case in all_cases if case.tier == QUICK}
+    assert [each for each in files if has_no_quick_test(campaigns.ROOT / each)] == []
 
 
 @pytest.mark.slow
