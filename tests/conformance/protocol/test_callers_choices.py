@@ -87,6 +87,7 @@ def test_a_trace_of_one_rank_that_cannot_be_used_gets_one_error(command, stored,
     assert result.exit_code == 2 and message in result.output
 
 
+@pytest.mark.long
 def test_the_drawn_jobs_have_each_size_and_faults_that_strike_in_one_iteration(tmp_path):
     runs = []
 

@@ -69,7 +69,8 @@ def test_the_defaults_kill_each_safety_mutant(mutant, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", [each.guard for each in MUTANTS if each.liveness])
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("mutant", dict.fromkeys(["patience", *(each.guard for each in MUTANTS if each.liveness)]))
 def test_the_defaults_kill_each_liveness_mutant_with_a_fair_run_that_hangs(mutant, tmp_path):
     assert "no more faults happen" in search(tmp_path, mutant)
     (path,) = tmp_path.iterdir()

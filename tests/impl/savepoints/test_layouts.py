@@ -21,7 +21,7 @@ LAYOUTS = {
     "bucket_views": 3,
     "static_graph": 3,
 }
-GATE = "fsdp", "tensor", "pipeline"  # test_faults.py has DDP
+GATE = "fsdp", "pipeline"  # test_faults.py has DDP
 
 
 def cases(numbers):

@@ -36,7 +36,8 @@ def test_the_pages_show_the_examples_as_they_are():
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("quick_processes")
-@pytest.mark.parametrize(("name", "place"), [("crash.py", 1), ("restart.py", 2)], ids=["crash", "restart"])
+@pytest.mark.long_after_first
+@pytest.mark.parametrize(("name", "place"), [("restart.py", 2), ("crash.py", 1)], ids=["restart", "crash"])
 def test_a_scenario_prints_what_the_tutorial_shows(name, place):
     def comparable(text):
         """The ranks print in any order, and a restart takes longer on a busy machine."""

@@ -11,7 +11,8 @@ from tests.project.docs.test_code_blocks import blocks
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("quick_processes")]
 
 
-@pytest.mark.parametrize("side", "-+", ids=["before", "after"])
+@pytest.mark.long_after_first
+@pytest.mark.parametrize("side", "+-", ids=["after", "before"])
 def test_the_script_learns_to_add_its_inputs(side, tmp_path):
     (diff,) = (each.code for each in blocks() if each.reason.endswith("test_port.py"))
     lines = (line[1:] for line in diff.splitlines() if line[:1] in ("", " ", side))

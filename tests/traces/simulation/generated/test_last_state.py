@@ -19,9 +19,17 @@ def stops(*faults, clusters=CLUSTERS, folders=FOLDERS):
     return [verdict.faults.total() for verdict in all_survive(*programs)]
 
 
-@pytest.mark.parametrize("stop", [IN_A_STEP, BETWEEN_LOOPS], ids=["in a step", "between two loops"])
-def test_a_stop_saves_the_state(stop):
-    assert stops(stop) == [1] * 8
+@pytest.mark.parametrize(
+    ("stop", "clusters"),
+    [
+        pytest.param(IN_A_STEP, CLUSTERS[1::2], id="in a step"),
+        pytest.param(BETWEEN_LOOPS, CLUSTERS[::2], id="between two loops"),
+        pytest.param(IN_A_STEP, CLUSTERS[::2], id="in a step, other clusters", marks=pytest.mark.long),
+        pytest.param(BETWEEN_LOOPS, CLUSTERS[1::2], id="between two loops, other clusters", marks=pytest.mark.long),
+    ],
+)
+def test_a_stop_saves_the_state(stop, clusters):
+    assert stops(stop, clusters=clusters) == [1] * 4
 
 
 def test_a_stop_saves_the_state_although_the_machine_of_the_writer_has_just_vanished():

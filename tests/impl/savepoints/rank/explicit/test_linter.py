@@ -93,6 +93,7 @@ def test_each_untracked_variable_is_named_with_its_line_and_no_other(lint):
 
 
 @pytest.mark.slow
+@pytest.mark.long_after_first
 @pytest.mark.parametrize("script", test_loops.SHAPES)
 def test_a_script_that_resumes_exactly_gets_no_finding(lint, script):
     assert lint(script) == {}

@@ -212,7 +212,7 @@ both_modes = pytest.mark.parametrize("mode", ["explicit", "inferred"])
 @pytest.mark.parametrize(
     ("mode", "script"),
     [
-        *(("explicit", each) for each in ALL_NAMED),
+        *(pytest.param("explicit", each, marks=[pytest.mark.long] * (n > 2)) for n, each in enumerate(ALL_NAMED)),
         *(("inferred", each) for each in (*ALL_NAMED, variables_of_the_innermost_loop, copied_after_track)),
     ],
 )
