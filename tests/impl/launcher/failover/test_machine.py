@@ -168,6 +168,12 @@ def test_a_store_that_is_lost_before_the_first_join_moves_when_a_rank_tries_to_j
     assert not survey.has_state and not after(Members())
 
 
+@pytest.mark.parametrize("is_deserted", [False, True])
+def test_a_newcomer_whose_job_has_ended_just_after_giving_it_a_node_rank_arrives_again(is_deserted):
+    state, done = transition(launcher(7, MOVED, node=0, silence=10.0), m.Surveyed(0.0, is_deserted))
+    assert (state.is_displaced, done) == (is_deserted, [])
+
+
 def test_the_store_of_a_plain_torch_script_stays_with_its_host_and_is_replaced_at_the_endpoint():
     host, other = (transition(launcher(n, BEFORE_THE_RANKS, node=n), News.LEAVING)[0] for n in (0, 1))
     assert not effects(host, m.Due(Task.STORE))[0].resigns and not host.is_vote_needed

@@ -293,11 +293,13 @@ def _campaign(state: State, poll: m.Surveyed) -> Step:
         return state, [due._replace(crew=(wanted.roster, wanted.voters))]
     if not state.has_host_resigned:
         due = due._replace(overdue=state.overdue)
-    if view is not None and due.overdue >= 0:
+    # The store may have ended between giving it a node rank and the look that would have made it a member.
+    is_seated = state.node is not None and state.phase is not Phase.SEARCHING and term.roster.fence is not None
+    if (view is not None or is_seated) and due.overdue >= 0:
         is_newcomer = not state.has_trained and state.me.member not in term.members
         if is_newcomer and poll.is_deserted:  # it arrives again, and looks for the job
             return state._replace(is_displaced=True), []
-        return state, [due]
+        return state, [] if view is None else [due]
     if state.phase is Phase.SEARCHING and poll.is_deserted and not poll.is_awaited:  # that job has ended
         return _adopt(state, state.founding)
     return state, []
