@@ -194,11 +194,14 @@ def test_a_name_that_is_taken_or_unknown_is_told(store):
 
 def test_a_large_tensor_that_a_resume_has_made_is_rolled_back_at_its_first_write(store, tmp_path):
     for total in (1, 3):
-        trainer = trainer_alone(store, checkpoint=tmp_path, every=1)
+        trainer, positions = trainer_alone(store, checkpoint=tmp_path, every=100), []
+        trainer.local("positions")
         kept = trainer.keep(total=None)  # so the script has no tensor that the resume could fill
         for step in steps_failing_at(trainer, total, total - 1):
+            positions.append(step.position)
             if step.position == 0:
                 kept.total = torch.zeros(LARGE)
             elif step.position == 2:
                 kept.total += 1
     assert kept.total.unique().tolist() == [1]
+    assert positions == [1, 2, 2]  # the checkpoint would give the same value, with a step lost
