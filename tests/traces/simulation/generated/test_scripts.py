@@ -155,6 +155,12 @@ def test_a_step_that_fails_in_a_gather_leaves_nothing_in_memory():
     assert survives(Loop(3, "gather", with_step=True, faults=(kill,)), features=()).counts["failed attempts"]
 
 
+def test_a_rank_joins_a_suspended_step_that_has_frozen_a_layer():
+    kill = IN_A_COLLECTIVE._replace(step=2)
+    loop = Loop(4, "plain", statements("freeze a layer"), True, statements("sum"), faults=(kill,))
+    assert survives(loop, features=()).faults.total() == 1
+
+
 def test_a_body_fails_on_one_rank_before_it_freezes_a_layer():
     error = Injection("error", 1, step=2, line=0, at="line", after=0, lasts=0.1)
     loop = Loop(4, before=statements("freeze a layer"), with_step=True, faults=(error,))
