@@ -16,7 +16,7 @@ from coxless._internal.pytorch import serialization
 from coxless.errors import CheckpointError, StateMismatchError
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.storage import files, requirements, rollbacks
+from coxless.storage import disks, files, requirements, rollbacks
 from coxless.storage.folder import CheckpointFolder
 from coxless.storage.objects import Url, locate
 from coxless.storage.ownership import Owner
@@ -290,8 +290,9 @@ class Checkpoints(CheckpointFolder):
                     # The size alone is no proof: the object may be a valid one that the upload was to replace.
                     if files.size_of(path) not in (None, size) and _count_in(self.path, position) is None:
                         self._delete(position)
-            if error.errno not in (ENOENT, ESTALE) or not self._is_overtaken(position, own):
+            if isinstance(path, Url) or error.errno not in (ENOENT, ESTALE) or not self._is_overtaken(position, own):
                 raise
+            disks.sync_folder(path.parent)  # NFS may have lost only the reply to this rank's own rename
         if isinstance(path, Url):
             self._put(f"{name_of(position)}.json", json.dumps({"format": checkpoint_file.FORMAT, "non_finite": own}))
 

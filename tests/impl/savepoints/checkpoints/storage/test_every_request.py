@@ -129,6 +129,10 @@ def test_a_flush_that_fails_is_not_taken_for_one_that_is_unsupported(sweep, oper
     assert sweep(Nfs, operation, "an I/O error", [ONCE], "^fsync")["fails"] > 1
 
 
+def test_a_rename_whose_reply_is_lost_is_flushed_before_the_checkpoint_is_announced(sweep):
+    assert sweep(Nfs, DataParallel, "a lost reply", [ONCE], "^replace") == {"succeeds": 1}
+
+
 @pytest.mark.parametrize(("operation", "file"), [(Renew, "lease-a"), (RollBack, "rollbacks")])
 def test_without_rename_a_file_that_is_replaced_never_vanishes(sweep, operation, file):
     assert sweep(Mountpoint, operation, "a crash", [ONCE], file)["fails"] > 5
