@@ -78,6 +78,11 @@ class Rank:
         dist.all_reduce(total)
         return float(total)
 
+    @property
+    def kept(self) -> int:
+        """The bytes of the host copy that coxless keeps between its saves."""
+        return self._memory.size
+
     def _checkpoints(self) -> ShardCheckpoints:
         return ShardCheckpoints(self._folder / "coxless", dist.get_rank(), dist.get_world_size())
 
@@ -124,7 +129,7 @@ def _rank(rank: int, part: str, folder: Path, layers: int, width: int, rounds: i
             seconds, peak = _timed(lambda: getattr(own, part)(system))  # noqa: B023
             if abs(own.total() - trained) > 1e-9 * abs(trained):
                 raise RuntimeError(f"{system} has not loaded the state that was saved")
-            rows.append({"system": system, "seconds": seconds, "memory": peak - at_rest})
+            rows.append({"system": system, "seconds": seconds, "memory": peak - at_rest - own.kept * (system == "DCP")})
     (folder / f"{part}-{rank}.json").write_text(json.dumps(rows))
     dist.destroy_process_group()
 

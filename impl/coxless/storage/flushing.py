@@ -2,13 +2,16 @@
 
 import ctypes
 import errno
+import io
 import os
+from contextlib import suppress
+from typing import IO
 
 from coxless.storage import activity
 
 RANGE = 256 << 20
 """Bytes."""
-_WRITE_AND_WAIT = 7
+_WRITE, _WRITE_AND_WAIT = 2, 7
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP, errno.EINVAL, errno.ESPIPE, errno.EPERM}
 
 
@@ -21,8 +24,14 @@ def flush(descriptor: int, size: int) -> None:
     os.fsync(descriptor)
 
 
-def _write_back(descriptor: int, offset: int, length: int) -> None:
+def begin_flush(file: IO[bytes]) -> None:
+    """Let the disk take what a file has so far, while more is written. It does not wait, and skips an upload."""
+    with suppress(io.UnsupportedOperation):
+        _write_back(file.fileno(), 0, 0, _WRITE)
+
+
+def _write_back(descriptor: int, offset: int, length: int, flags: int = _WRITE_AND_WAIT) -> None:
     call = ctypes.CDLL(None, use_errno=True).sync_file_range
-    failed = call(descriptor, ctypes.c_int64(offset), ctypes.c_int64(length), _WRITE_AND_WAIT)
+    failed = call(descriptor, ctypes.c_int64(offset), ctypes.c_int64(length), flags)
     if failed and (code := ctypes.get_errno()) not in _UNSUPPORTED:
         raise OSError(code, os.strerror(code))  # Linux reports a failed write once, so `fsync` would succeed

@@ -15,6 +15,7 @@ from typing import IO, Any, NamedTuple
 
 from coxless.protocol.text import printable
 from coxless.storage import activity
+from coxless.storage.flushing import begin_flush
 from coxless.storage.objects import Url
 
 logger = logging.getLogger(__name__)
@@ -80,6 +81,8 @@ class InPieces:
         for start in range(0, len(view), _PIECE):
             doing(f"writing {self._name}", SLOW)
             self._file.write(view[start : start + _PIECE])
+            if start + _PIECE <= len(view):
+                begin_flush(self._file)
         return len(view)
 
     def read(self, size: int = -1) -> Any:
