@@ -127,7 +127,7 @@ def outline(path: Place, *, quick: bool = False) -> Tree:
         try:
             saved: Tree = serialization.mapped(serialization.load_without_data(file), Tensor, stored)
             is_newer = saved["format"] > FORMAT
-        except MemoryError:
+        except MemoryError, OSError:
             raise
         except Exception as error:  # torch's own text would advise to unpickle the file
             raise ValueError(f"{_named(path)} is cut off, or is no checkpoint") from error
