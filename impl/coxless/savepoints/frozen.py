@@ -12,9 +12,8 @@ from torch import Tensor
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.bits import memory_of
 from coxless.savepoints.slots import BASE, Stored
-from coxless.storage.recognition import SMALLEST_BASE as SMALLEST_BASE
 
-_SMALLEST_TENSOR = 16 << 10
+_SMALLEST_TENSOR, SMALLEST_BASE = 16 << 10, 32 << 20
 """Bytes."""
 _SMALLEST_SHARE = 0.25
 """Of the weights. For less, a checkpoint should not depend on another file."""

@@ -10,8 +10,6 @@ import xxhash
 STEP = re.compile(r"savepoint-(\d{9,})")
 MANIFEST = "manifest.json"
 FROZEN = "frozen"
-SMALLEST_BASE = 32 << 20
-"""Bytes. Frozen weights of at least this size are stored once."""
 
 
 def folder_of_step(step: int) -> str:

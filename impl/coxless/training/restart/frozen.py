@@ -19,7 +19,7 @@ from coxless._internal.trees.pieces import identity
 from coxless.storage import disks, files
 from coxless.storage.files import Place
 from coxless.storage.folder import CheckpointFolder
-from coxless.storage.recognition import FROZEN, SMALLEST_BASE
+from coxless.storage.recognition import FROZEN
 from coxless.training.restart import checkpoint_file
 from coxless.training.restart.checkpoint_file import Tree, outline, unless_damaged, verify
 from coxless.training.restart.mount import COMPUTING, SLOW, doing
@@ -28,6 +28,8 @@ from coxless.training.restart.resharding import key_of
 
 logger = logging.getLogger(__name__)
 
+SMALLEST_BASE = 32 << 20
+"""Bytes, as with savepoints."""
 _NAME = re.compile(r"[0-9a-f]{32}\.pt")
 
 

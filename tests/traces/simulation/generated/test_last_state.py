@@ -34,11 +34,10 @@ def test_a_stop_saves_the_state(stop, clusters):
 
 def test_a_stop_saves_the_state_although_the_machine_of_the_writer_has_just_vanished():
     lost = Injection("lose machine", 0, step=2, line=0, at="line", after=0, lasts=NEVER)
-    stop = IN_A_STEP._replace(rank=2, at="store", after=2)  # while it waits for the writer
-    assert stops(lost, stop, clusters=[Cluster(3)]) == [2, 2]
-    for after, folder in zip((6, 16), FOLDERS, strict=True):  # the first store commands after the death
-        faults = lost._replace(kind="die"), stop._replace(after=after)
-        assert stops(*faults, clusters=[TWO_REPLICAS], folders=[folder]) == [2]
+    for fault, cluster, counts in (lost, Cluster(3), (2, 60)), (lost._replace(kind="die"), TWO_REPLICAS, (6, 16)):
+        for after, folder in zip(counts, FOLDERS, strict=True):  # the stop comes while it waits for the writer
+            stop = IN_A_STEP._replace(rank=2, at="store", after=after)
+            assert stops(fault, stop, clusters=[cluster], folders=[folder]) == [2]
 
 
 def test_the_checkpoint_of_a_break_is_written_although_its_writer_is_killed_in_a_slow_write():
