@@ -252,3 +252,9 @@ def no_etcd_lease_is_left() -> Iterator[None]:
     for session in left:
         session.close()
     assert not left, f"close the stores of {[str(each.cluster.address) for each in left]}, with their clones"
+
+
+@pytest.fixture
+def inexact(monkeypatch):
+    """Jobs with savepoints have `--allow-inexact`, so a test sees what follows a difference."""
+    monkeypatch.setenv("COXLESS_EXACT", "0")

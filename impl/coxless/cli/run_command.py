@@ -201,10 +201,10 @@ Exit code:
     "of the loops and the global RNG states. inferred: also the variables that the loops change.  [default: inferred]",
 )
 @click.option(
-    "--exact",
-    is_flag=True,
-    help="End the job, with its state saved, if the first step after a resume gives another result than before the "
-    "fault, or if DDP's replicas differ. By default these are warnings.",
+    "--exact/--allow-inexact",
+    default=None,
+    help="A job ends, with its state saved, if a resume differs from the first run or would do so, or if DDP's "
+    "replicas differ. With --allow-inexact these are warnings.  [default: exact]",
 )
 @click.option(
     "--drill",
@@ -246,7 +246,7 @@ def run(
     grace: timedelta | None,
     reset: tuple[str, ...],
     allow_delayed_writes: bool,
-    exact: bool,
+    exact: bool | None,
     drill: bool,
     events: Path | None,
     metrics_port: int | None,
@@ -302,7 +302,8 @@ def run(
     if not no_python:
         command = [sys.executable, *([_BOOTSTRAP] if savepoints else []), *(["-m"] if module else []), *command]
 
-    settings |= {"exact": "1" if exact else None, "drill": "1" if drill else None, "reset": ";".join(reset) or None}
+    settings |= {"drill": "1" if drill else None, "reset": ";".join(reset) or None}
+    settings["exact"] = None if exact is None else str(int(exact))
     settings["allow_delayed_writes"] = "1" if allow_delayed_writes else None
     log = Log(times=log_times)
     click.get_current_context().call_on_close(drop_unwritable_output)
@@ -328,6 +329,7 @@ def run(
                 from coxless.metrics import serving
                 from coxless.metrics.catalogue import RUN
                 from coxless.metrics.counts import COUNTS
+                from coxless.runtime.config import Settings
 
                 extension = _savepoints()
                 gc.freeze()  # or the next collections would visit all that
@@ -345,9 +347,11 @@ def run(
                     log.say(f"metrics: {where}")
             if placement.numa_binding is not None:
                 environment |= numa_variables(placement.numa_binding, placement.ranks)
-            needy = [name for name in ("checkpoint", "savepoint_every", "state", "exact", "drill") if settings[name]]
+            needy = [name for name in ("checkpoint", "savepoint_every", "state", "drill") if settings[name]]
             if savepoints:
-                environment |= served.enter_context(_watched_children())
+                is_exact = Settings({**os.environ, **chosen}).exact()
+                stop = (lambda: place.supervisors[-1].request_stop(1)) if is_exact else None
+                environment |= served.enter_context(_watched_children(stop=stop))
             elif needy and (no_python or not uses_coxless(script, module=module, folders=_path())):
                 environment |= served.enter_context(_watched_children("--" + needy[0].replace("_", "-")))
             place = served.enter_context(placed(placement, chosen, quiet=quiet, spares=True, command=command, log=log))
@@ -427,12 +431,14 @@ def _for_a_rollback(chosen: dict[str, str], is_on_a_crew: Callable[[], bool]) ->
     return {} if is_of_data_parallel(folder) else {"COXLESS_USES_SAVEPOINTS": "1"}
 
 
-def _watched_children(flag: str = "") -> contextlib.AbstractContextManager[dict[str, str]]:
-    """Warn of a process that trains without savepoints. flag: one that has no effect then, without --savepoints."""
+def _watched_children(
+    flag: str = "", stop: Callable[[], None] | None = None
+) -> contextlib.AbstractContextManager[dict[str, str]]:
+    """Name a process that trains without savepoints. flag: one that has no effect then, without --savepoints."""
     from coxless.savepoints.trainers.children.advice import WITHOUT_THE_FLAG
     from coxless.savepoints.trainers.children.reports import watched_children
 
-    return watched_children(instead=WITHOUT_THE_FLAG % flag if flag else "")
+    return watched_children(instead=WITHOUT_THE_FLAG % flag if flag else "", stop=stop)
 
 
 def _path() -> list[Path]:

@@ -327,11 +327,8 @@ class Settings:
         return [name for each in (self._text(RESET) or "").split(";") if (name := each.strip(" `"))]
 
     def exact(self) -> bool:
-        """Return whether `--exact` is on, which ends the job if the first step after a resume gives another result.
-
-        It also ends the job if the replicas of DDP differ.
-        """
-        return self._switch(EXACT)
+        """Return whether a job with savepoints ends if a resume differs, or would. `--allow-inexact` turns that off."""
+        return self._text(EXACT) is None or self._switch(EXACT)
 
     def drill(self) -> bool:
         """Whether to test recovery by killing a rank soon after the first savepoint."""

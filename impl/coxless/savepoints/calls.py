@@ -312,6 +312,13 @@ class Checked(Call[Done]):
 
 
 @message
+class Differs(Call[Done]):
+    """A resume differs from a run without faults, or would. An answer comes only with `--allow-inexact`."""
+
+    reason: str
+
+
+@message
 class Untracked(Call[Done]):
     """State that `--state explicit` does not save. findings: a sentence with the remedy, by the variable's name."""
 

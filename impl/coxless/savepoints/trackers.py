@@ -1,8 +1,9 @@
 """Lets each start of a job continue the same runs of MLflow and W&B.
 
-A run's key follows from the rank's seed, the run's project and name, and the number of such runs before it. W&B takes
-the key as the run's id. MLflow chooses ids itself, so the key is a tag there. Nothing has to be saved, and so a fault
-before the first savepoint keeps the run too. If any of this fails, the script's call is made as it was written.
+A run's key follows from the rank's seed, the run's project and name, the variables of the loops around the call, and
+the number of such runs before it. So a script may skip the folds that it has finished. W&B takes the key as the run's
+id. MLflow chooses ids itself, so the key is a tag there. Nothing has to be saved, and so a fault before the first
+savepoint keeps the run too. If any of this fails, the script's call is made as it was written.
 
 The script's own run id, a sweep of W&B, and a `resume=` other than "allow" win. MLflow cannot change a parameter, so an
 edited one goes to the tag `coxless.changed.NAME`. W&B's config takes the values of the latest start, and a deleted run
@@ -10,7 +11,7 @@ is followed by a new one. Offline, W&B writes one folder for each start, all wit
 
 Patches:
     - `wandb.init`, and `create_run`, `log_param` and `log_batch` of `MlflowClient`: each start continues the runs of
-      the first, which it knows by their names. MLflow's run gets the tag `coxless.run`.
+      the first. MLflow's run gets the tag `coxless.run`.
 """
 
 import functools
@@ -19,6 +20,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 from coxless._internal.import_hook import ImportHook
@@ -84,7 +86,10 @@ class Trackers:
         setattr(owner, name, wrapped)
 
     def _key(self, *names: object) -> str:
-        self._opened.append(label := ascii([str(each or "") for each in names]))
+        # DataParallel's loops count epochs. The import is late, since it brings torch.
+        has_savepoints = variable("COXLESS_USES_SAVEPOINTS", os.environ)
+        loops = import_module("coxless.savepoints.rank.session").loops_around_training() if has_savepoints else ""
+        self._opened.append(label := ascii([*(str(each or "") for each in names), *[loops] * bool(loops)]))
         return derived(self._seed, label, self._opened.count(label))[:16]
 
     def _init(self, init: Call, given: dict[str, Any]) -> Any:

@@ -1,21 +1,29 @@
 """Tells whether two ranks number the same samples in the same way, without loading one.
 
 A loaded sample would prove nothing, since augmentation may draw from any generator. And a false alarm ends a correct
-job. So only what defines the samples is looked at, and nothing that could be a cache.
+job. So only what defines the samples is looked at, and no cache.
+
+A fingerprint has two parts. The first is all that releases up to 0.8.0 have stored, and chooses attributes by their
+names. The second, behind an underscore, has all other attributes with one entry per sample.
 """
 
+import ast
 import hashlib
+import inspect
 import itertools
 import math
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
+
+from coxless._internal.introspection.carried.source import tree_of
 
 ANY = "any"
 """The `coxless_fingerprint` of a dataset that may have changed."""
@@ -23,28 +31,44 @@ _VALUES, _PARTS = 512, 32
 """The most that is looked at: values of a list or a tensor, and datasets in a ConcatDataset."""
 _INDICES = re.compile(r"_*(indices|indexes|idxs?|order|perm|permutation)")
 _FILES = re.compile(r"_*(\w+_)?((file|path|filename|filepath|fname|name|sample|image|img|item)(s|_?list)|data)")
-_CACHE = re.compile(r"cache|seen|open|load|te?mp")
+_NOT_IN_THE_FIRST = re.compile(r"cache|seen|open|load|te?mp")
 
 
 def dataset_fingerprint(dataset: object) -> str:
-    """Return 8 hex digits that differ between datasets with other samples or another order; "" if nothing can be told.
+    """Return a word that differs between datasets with other samples or another order; "" if nothing can be told.
 
-    It covers the indices of a Subset, the contents of a TensorDataset or a list, and the file names and indices that a
-    dataset keeps in its attributes, through any nesting. Of each it takes some hundred values, so the cost does not
-    grow with the dataset. It loads no sample, draws no random number, and raises nothing.
+    It covers the indices of a Subset, the contents of a TensorDataset or a list, and each attribute with one entry per
+    sample, through any nesting. Left out are those that `__getitem__` writes to, or that `not_carried` names. Of each
+    it takes some hundred values, so the cost does not grow with the dataset. It loads no sample, draws no random
+    number, and raises nothing.
 
     A dataset with an attribute `coxless_fingerprint` is described by that text alone.
     """
-    facts = [fact for fact in _facts(dataset, set()) if fact]
-    return hashlib.sha256(repr(facts).encode()).hexdigest()[:8] if facts else ""
+    others: list[object] = []
+    first = _digest(_facts(dataset, set(), others))
+    visited = {id(dataset)}
+    facts = [fact for each in others for fact in _facts_of_column(each, visited, others)]  # `others` grows meanwhile
+    return f"{first}_{second}" if (second := _digest(facts)) else first
+
+
+def differ(then: str, now: str) -> bool:
+    """Return whether two fingerprints are of other data. The second part counts only if both have one."""
+    (first, _, second), (own_first, _, own_second) = then.partition("_"), now.partition("_")
+    return first != own_first or bool(second and own_second and second != own_second)
+
+
+def _digest(facts: Iterable[object]) -> str:
+    found = [fact for fact in facts if fact]
+    return hashlib.sha256(repr(found).encode()).hexdigest()[:8] if found else ""
 
 
 def may_change(dataset: object) -> bool:
     """Return whether the user allows a resume with other samples in this dataset, or in one that it wraps."""
-    return ANY in _facts(dataset, set())
+    return ANY in _facts(dataset, set(), [])
 
 
-def _facts(dataset: Any, visited: set[int]) -> Iterator[object]:
+def _facts(dataset: Any, visited: set[int], others: list[object]) -> Iterator[object]:
+    """Those of the first part. others: gets the attributes for the second."""
     if id(dataset) in visited:
         return
     visited.add(id(dataset))
@@ -65,26 +89,65 @@ def _facts(dataset: Any, visited: set[int]) -> Iterator[object]:
         elif isinstance(dataset, StackDataset):
             parts = dataset.datasets.values() if isinstance(dataset.datasets, dict) else dataset.datasets
         elif not isinstance(dataset, IterableDataset):
-            yield from _attributes(dataset, visited)
+            yield from _attributes(dataset, visited, others)
         for part in parts:
-            yield from _facts(part, visited)
+            yield from _facts(part, visited, others)
 
 
-def _attributes(dataset: Any, visited: set[int]) -> Iterator[object]:
+def _attributes(dataset: Any, visited: set[int], others: list[object]) -> Iterator[object]:
     """The facts in those attributes of a user's dataset that have one entry per sample."""
-    length = len(dataset)
+    length, caches = len(dataset), {*getattr(dataset, "not_carried", ()), *_written_by_getitem(type(dataset))}
     for name, value in sorted(vars(dataset).items()):
         with suppress(Exception):
-            if _CACHE.search(name):
-                continue
+            is_first, facts = not _NOT_IN_THE_FIRST.search(name), None
             if isinstance(value, Dataset):
-                if name.strip("_") in ("dataset", "subset") or len(value) == length:
-                    yield from _facts(value, visited)
-            elif isinstance(value, list | tuple | range | Tensor) or type(value).__name__ == "ndarray":
-                if _INDICES.fullmatch(name) and len(value) == length:
-                    yield [int(index) for index in _some(value)]
-                elif _FILES.fullmatch(name) and len(value) == length:
-                    yield _file_names([row[0] if isinstance(row, tuple | list) else row for row in _some(value)])
+                if not (name.strip("_") in ("dataset", "subset") or len(value) == length):
+                    continue
+                if is_first:
+                    yield from _facts(value, visited, others)
+                    continue
+            elif not _is_column(value) or len(value) != length:
+                continue
+            elif is_first and _INDICES.fullmatch(name):
+                facts = [int(index) for index in _some(value)]
+            elif is_first and _FILES.fullmatch(name):
+                facts = _file_names([row[0] if isinstance(row, tuple | list) else row for row in _some(value)])
+            if facts:
+                yield facts
+            elif name not in caches:
+                others.append(value)
+
+
+def _is_column(value: object) -> bool:
+    return isinstance(value, list | tuple | range | Tensor) or type(value).__name__ == "ndarray"
+
+
+def _facts_of_column(value: Any, visited: set[int], others: list[object]) -> Iterator[object]:
+    with suppress(Exception):
+        if isinstance(value, Dataset):
+            yield from _facts(value, visited, others)
+        elif all(isinstance(each, str) for each in _some(value)):
+            yield _without_common_ends(_some(value))
+        else:
+            yield _contents([[*each.values()] if type(each) is dict else each for each in _some(value)])
+
+
+@cache
+def _written_by_getitem(cls: type) -> set[str]:
+    """The attributes whose items `__getitem__` assigns, itself or through other methods: caches and counters."""
+    written, methods = set[str](), ["__getitem__", "__getitems__"]
+    for name in methods:
+        functions = [inspect.unwrap(vars(each)[name]) for each in cls.__mro__ if name in vars(each)]
+        trees = [tree for each in functions if hasattr(each, "__code__") and (tree := tree_of(each.__code__))]
+        for node in (each for tree in trees for each in ast.walk(tree)):
+            match node:
+                case ast.Subscript(ast.Attribute(_, attribute), _, ast.Store()):
+                    written.add(attribute)
+                case ast.Call(ast.Attribute(ast.Subscript(ast.Attribute(_, attribute)), "copy_")):
+                    written.add(attribute)
+                case ast.Call(ast.Attribute(ast.Name("self"), method)) if method not in methods:
+                    methods.append(method)
+    return written
 
 
 def _some(values: Any, most: int = _VALUES) -> list[Any]:
@@ -116,9 +179,13 @@ def _contents(values: list[Any]) -> list[Any]:
 
 
 def _file_names(paths: list[Any]) -> list[str]:
-    """The names without their folders and what all of them begin and end with: a rank may have a copy of its own."""
     if not all(isinstance(path, os.PathLike) or (isinstance(path, str) and "." in path[-9:-1]) for path in paths):
         return []
+    return _without_common_ends(paths)
+
+
+def _without_common_ends(paths: list[Any]) -> list[str]:
+    """The names without their folders and what all of them begin and end with: a rank may have a copy of its own."""
     names = [os.path.basename(path) for path in paths]
     for _ in ("beginning", "end"):
         columns = zip(min(names, default=""), max(names, default=""), strict=False)

@@ -10,7 +10,7 @@ from coxless.savepoints._internal.introspection.kinds import Kind, kind_of, may_
 
 OPAQUE = object()
 """What `plain` returns for a value that is no setting."""
-_ITEMS, _DEEPEST = 64, 3
+ITEMS, _DEEPEST = 64, 3
 """A list or a tensor with more items is data, and so is a deeper structure."""
 
 
@@ -21,12 +21,12 @@ def plain(value: Any, depth: int = _DEEPEST) -> Any:
         return OPAQUE if may_be_address(value) else value
     if issubclass(cls, np.floating | np.integer | np.bool_):
         return value.item() if value.itemsize <= 8 else OPAQUE
-    if cls in (list, tuple) and depth and len(value) <= _ITEMS:
+    if cls in (list, tuple) and depth and len(value) <= ITEMS:
         items = [plain(each, depth - 1) if is_assignable(each) else OPAQUE for each in value]
         return OPAQUE if any(each is OPAQUE for each in items) else cls(items)
-    if kind_of(cls) is Kind.TENSOR and storage_of(value) and not value.is_quantized and value.numel() <= _ITEMS:
+    if kind_of(cls) is Kind.TENSOR and storage_of(value) and not value.is_quantized and value.numel() <= ITEMS:
         return f"tensor({value.tolist()})"
-    if cls is np.ndarray and value.size <= _ITEMS and value.dtype.kind in "biuf":
+    if cls is np.ndarray and value.size <= ITEMS and value.dtype.kind in "biuf":
         return f"array({value.tolist()})"
     return str(value) if cls is datetime else OPAQUE
 

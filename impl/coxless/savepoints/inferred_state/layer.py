@@ -19,7 +19,8 @@ from coxless.savepoints.inferred_state.parts.restored import Restored
 from coxless.savepoints.inferred_state.parts.scope import Scope
 from coxless.savepoints.inferred_state.parts.timers import Timers
 from coxless.savepoints.inferred_state.parts.variables import InPlacePart, VariablesPart
-from coxless.savepoints.inferred_state.script.constants import bound_numbers, constants
+from coxless.savepoints.inferred_state.script import timers
+from coxless.savepoints.inferred_state.script.constants import bound_numbers, constants, unassigned
 from coxless.savepoints.inferred_state.script.frame_variables import script_variables
 from coxless.savepoints.inferred_state.variables.attributes import Attributes
 from coxless.savepoints.inferred_state.variables.carried import Carried
@@ -53,7 +54,7 @@ class Search(Layer):
     def __init__(self, training: Training) -> None:
         super().__init__(training)
         tracked = [*training.things.given, *training.tensors.parameters.values()]
-        self.restored = Restored(training.things.stateful, tracked, training.warn)
+        self.restored = Restored(training.things.stateful, tracked)
 
     @override
     def watch_loop(
@@ -64,7 +65,8 @@ class Search(Layer):
         carried = _WithNumbers(frame, left_alone=others, warn=warn, roots=roots, alone=False, around=undone)
         carried.numbers = None if place[0] else NamedNumbers(self.training.values)
         read = partial(_constants, frame, carried.objects, others, self.training.client.began)
-        return LoopStart(*place, carried, frame, read)
+        groups = [group for each in self.training.things.optimizers.values() for group in each.param_groups]
+        return LoopStart(*place, carried, frame, read, partial(unassigned, frame, carried.objects, [*others, *groups]))
 
     @override
     def watch_roots(self, roots: Mapping[str, object], left_alone: list[object]) -> LoopStart:
@@ -133,6 +135,10 @@ class Inference(Search):
     @override
     def bound_numbers(self, function: object) -> dict[str, Any]:
         return bound_numbers(function)
+
+    @override
+    def durations(self) -> set[str]:
+        return timers.durations(timers.parsed(timers.sources(self._scope.baseline)))
 
     @override
     def ended_at_once(self, *, has_stepped: bool) -> bool:

@@ -37,6 +37,7 @@ from coxless.savepoints.rank.resumes.copies import Copies
 from coxless.savepoints.rank.resumes.decorated import forget_lines, was_decorated
 from coxless.savepoints.rank.resumes.edits import Edits
 from coxless.savepoints.rank.resumes.names import Names
+from coxless.savepoints.rank.resumes.numbers import NumbersAtLoops
 from coxless.savepoints.rank.resumes.unplaced import Unplaced
 from coxless.savepoints.rank.signals import Signals
 from coxless.savepoints.rank.state import settings
@@ -79,6 +80,7 @@ class SlotEngine:
             StateMismatchError: The savepoint is of other objects.
         """
         self._client, self._things, self._warn = client, things, warn
+        self.local_names, self.modules = client.local_names, list(things.modules.values())
         self._wrappers = wrappers = installed.enter_context(closing(Wrappers(things, warn)))
         self._signals = installed.enter_context(closing(Signals(client.row, things.given)))
         self._tensors = tensors = Tensors(things)
@@ -119,6 +121,7 @@ class SlotEngine:
         self._parts: list[Part] = [  # in the order of each phase
             Copies(client, built),
             Unplaced(client, things, built, warn),
+            NumbersAtLoops(client, layer.durations),
             *layer.parts(Edits(layer, built), [ModelPart(things, tensors, self._settings, warn), objects]),
             GradientsPart(tensors, wrappers),
             self._loaders,

@@ -20,6 +20,7 @@ from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.layer import Files
 from coxless.savepoints.rank.extensions.sites import Site
 from coxless.savepoints.rank.extensions.variables import Findings
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.process import Process
 from coxless.savepoints.rank.resumes.decorated import DecoratedJob
 from coxless.savepoints.rank.resumes.files import atomic_saves
@@ -204,6 +205,13 @@ def current_session() -> Session | None:
     return _current[0] if _current else None
 
 
+def loops_around_training() -> str:
+    """Return the variables of the `for` statements around the present training, or else around the caller."""
+    if _current and _current[0].is_running():
+        return Site.at(_current[0].trainings[-1]).label
+    return extended(Site).here(0).label
+
+
 def is_attached() -> bool:
     """Whether this process has a training with savepoints."""
     return bool(_current)
@@ -225,12 +233,18 @@ def _go_on_without(client: Client, saved: str, site: Site) -> str:
 
 
 def warn_once(message: str, *arguments: object) -> None:
-    """Log a warning, the first time in this process. Of `Findings` it names those that no other loop has named."""
+    """Log a warning, the first time in this process. An `Inexact` one ends the job instead, unless that is allowed.
+
+    Of `Findings` it names those that no other loop has named, and that the script has not declared as local.
+    """
+    client, new = _current[0].client if _current else None, Findings()
     if arguments and isinstance(losses := arguments[-1], Findings):
-        if not (new := type(losses)(each for each in losses if each not in _said)):
+        undeclared = losses.without(client.local_names if client else ())
+        if not (new := type(losses)(each for each in undeclared if each not in _said)):
             return
-        _said.update(new)
         arguments = *arguments[:-1], new
     if (text := message % arguments if arguments else message) not in _said:
-        _said.add(text)
+        if client and isinstance(message, Inexact):
+            client.differs(text)
+        _said.update([text, *new])
         logger.warning("%s", text)

@@ -4,7 +4,7 @@ import re
 import weakref
 from collections.abc import Collection
 
-from coxless._internal.state.dataset_fingerprint import ANY
+from coxless._internal.state.dataset_fingerprint import ANY, differ
 from coxless.errors import StateMismatchError
 from coxless.protocol.text import printable
 
@@ -37,7 +37,9 @@ def are_other(trained: str, samples: str) -> bool:
     then, now = _DESCRIPTION.fullmatch(trained), _DESCRIPTION.fullmatch(samples)
     if then is None or now is None:  # either may change, or is the script's own text
         return False
-    return then[1] != now[1] or bool(then[2] and now[2] and then[2] != now[2])
+    if then[1] != now[1] or not (then[2] and now[2]):
+        return then[1] != now[1]
+    return differ(then[2], now[2])
 
 
 def refuse_other_data(trained: str, own: Collection[str], position: int) -> None:

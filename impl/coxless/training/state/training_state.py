@@ -2,6 +2,7 @@
 
 import cmath
 import logging
+import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
@@ -179,7 +180,8 @@ class TrainingState:
         if not samples:
             return
         earlier, self._earlier, self.samples = self._earlier, "", samples
-        if earlier not in ("", samples, samples.partition(", fingerprint ")[0]):  # older states have no fingerprint
+        older = samples.partition(", fingerprint ")[0], re.sub(r"(?<=[0-9a-f])_[0-9a-f]{8}", "", samples)
+        if earlier not in ("", samples, *older):  # older states have no fingerprint, or only its first part
             logger.warning(
                 "the training came to position %d with %s, and goes on with %s. So the rest of this pass is not what "
                 "was left of it: some samples come twice in it, and others do not come. The passes after it are whole",

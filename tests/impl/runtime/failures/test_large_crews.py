@@ -36,7 +36,7 @@ def test_a_large_crew_goes_on_without_a_dead_member_for_whom_a_few_have_looked(a
     looks: Counter[int] = Counter()
 
     def body(rank: int) -> tuple[int, ...]:
-        crew = crew_of(address, rank, 40, patience=timedelta(milliseconds=250))
+        crew = crew_of(address, rank, 40, patience=timedelta(milliseconds=250), heartbeat_timeout=timedelta(seconds=6))
         observe = crew._failure_detector.observe
 
         def counted(member: Member, value: str | None, now: float) -> bool:
@@ -57,8 +57,8 @@ def test_a_large_crew_goes_on_without_a_dead_member_for_whom_a_few_have_looked(a
     participants = in_threads(40, body)
     expected = tuple(rank for rank in range(40) if rank != 17)
     assert all(found == expected for rank, found in enumerate(participants) if rank != 17)
-    # At first few ranks have signed, and all of them read. So a rank reads once or twice. The timeout is eight
-    # patiences.
+    # At first few ranks have signed, and all of them read. So a rank reads once or twice. The timeout is 24
+    # patiences, so a monitor reads more often also on a loaded machine.
     assert 1 <= len([rank for rank in looks if looks[rank] > 4]) <= 16, looks
 
 

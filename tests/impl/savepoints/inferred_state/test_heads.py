@@ -51,6 +51,7 @@ def test_an_edit_can_be_taken_back_within_the_same_epoch(launch):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_head_that_has_used_the_later_weights_is_named_and_not_applied(launch, warned):
     launch(heads, value=1, stop=(1, 1), evaluates=True)
     assert launch(heads, value=0.5, evaluates=True) == [(0.5, False)] * 3
@@ -60,6 +61,7 @@ def test_a_head_that_has_used_the_later_weights_is_named_and_not_applied(launch,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("note", ["the same", "a harmless edit"])
+@pytest.mark.usefixtures("inexact")
 def test_what_a_head_reads_from_the_weights_stays(launch, tmp_path, warned, note):
     def script(track, fault, note="the same"):
         model = nn.Linear(1, 1)
@@ -110,6 +112,7 @@ def test_what_a_head_reads_from_a_file_stays_without_an_edit(launch, tmp_path):
     assert launch(script) is False
 
 
+@pytest.mark.usefixtures("inexact")
 def test_a_value_that_the_loop_changes_too_and_a_tensor_are_named(launch, warned):
     def script(track, fault, value, stop=None):
         state = track()
@@ -128,6 +131,7 @@ def test_a_value_that_the_loop_changes_too_and_a_tensor_are_named(launch, warned
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("reset", "rate"), [("", 0.5), ("optimizer.param_groups[0].lr", 0.25)])
+@pytest.mark.usefixtures("inexact")
 def test_a_rate_from_between_two_phases_is_named_and_can_be_reset(launch, warned, monkeypatch, reset, rate):
     def script(track, fault, second, steps):
         model = nn.Linear(1, 1)

@@ -1,4 +1,4 @@
-"""A child process that trains under `coxless run --savepoints` is named at its first step, and no other child is."""
+"""A child process that trains under `coxless run --savepoints` is refused at its first step, and no other child is."""
 
 import shlex
 import sys
@@ -36,10 +36,10 @@ ONE = "coxless run --ranks 1 --savepoints"
 CHILD = Child(7, "a.py", False, "8", runs_function=False, has_accelerate_config=False, needs_track=False)
 
 
-def errors_of(folder: Path, statement: str, *program: str) -> str:
+def errors_of(folder: Path, statement: str, *program: str, exit_code: int = 0) -> str:
     write(folder, {"train.py": TRAIN, "parent.py": PARENT.format(statement), "a.yaml": "distributed_type: 'NO'"})
     code, _, errors = python(folder, *RUN, "--restarts=0", *(program or ["parent.py"]))
-    assert code == 0, errors
+    assert code == exit_code, errors
     return errors.replace(f"{folder}/", "")
 
 
@@ -69,7 +69,7 @@ NAMED = {
 @pytest.mark.parametrize("kind", NAMED)
 def test_a_child_that_trains_is_named_once_in_its_first_step(kind: str, tmp_path: Path) -> None:
     statement, line = NAMED[kind]
-    errors = errors_of(tmp_path, statement)
+    errors = errors_of(tmp_path, statement, "--allow-inexact", "parent.py")
     assert errors.count("trains unprotected") == errors.count("coxless.track(model") == 1, errors
     assert f"\n    {line}\n" in errors[: errors.index("step 0")], errors
     assert "secret" not in errors
@@ -78,8 +78,18 @@ def test_a_child_that_trains_is_named_once_in_its_first_step(kind: str, tmp_path
 @pytest.mark.long
 @pytest.mark.usefixtures("loopback")
 def test_a_training_below_a_shell_script_is_named(tmp_path: Path) -> None:
-    errors = errors_of(tmp_path, "", "--no-python", "sh", "-c", f"{shlex.quote(sys.executable)} train.py")
+    errors = errors_of(
+        tmp_path, "", "--allow-inexact", "--no-python", "sh", "-c", f"{shlex.quote(sys.executable)} train.py"
+    )
     assert f"\n    {ONE} train.py\n" in errors[: errors.index("step 0")], errors
+
+
+@pytest.mark.long
+@pytest.mark.processes
+@pytest.mark.usefixtures("loopback")
+def test_by_default_a_child_that_trains_ends_the_job(tmp_path: Path) -> None:
+    errors = errors_of(tmp_path, "python('train.py'); import time; time.sleep(600)", exit_code=1)
+    assert "trains unprotected" in errors and "add --allow-inexact" in errors
 
 
 LOADER = "list(torch.utils.data.DataLoader([0], collate_fn=train, num_workers=1, multiprocessing_context={!r}))"
@@ -113,10 +123,11 @@ def test_a_child_without_torch_has_the_modules_and_the_path_that_it_has_unwatche
 
 @pytest.mark.parametrize(("first", "printed"), [("", []), ("a\x1b\nb", ["a\\x1b\nb"])])
 def test_only_the_first_report_counts(first: str, printed: list[str], monkeypatch, caplog) -> None:
-    with watched_children() as variables:
+    stops = []
+    with watched_children(stop=lambda: stops.append(1)) as variables:
         monkeypatch.setenv(ADDRESS, variables[ADDRESS])
         assert [report(first), report("second"), report()] == [True, False, False]
-    assert caplog.messages == printed
+    assert caplog.messages[:1] == printed and len(stops) == len(printed)
     assert {each.threadName for each in caplog.records} <= {"coxless-children"}
 
 

@@ -3,6 +3,7 @@
 import ast
 import inspect
 import warnings
+from collections import ChainMap
 from collections.abc import Iterator
 from functools import lru_cache
 from types import CodeType, FrameType
@@ -60,6 +61,17 @@ def within(tree: ast.AST) -> Iterator[ast.AST]:
 def names_in(tree: ast.AST) -> set[str]:
     """Return all variables that occur in `tree`."""
     return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
+
+
+def read_by_loop(frame: FrameType) -> dict[str, object]:
+    """Return the variables that the loop which is fetching an item in `frame` reads and never assigns."""
+    tree = tree_of(frame.f_code)
+    loop = tree and loop_at(tree, frame, by_call=False)
+    names = [node for each in getattr(loop, "body", ()) for node in ast.walk(each) if isinstance(node, ast.Name)]
+    assigned = {each.id for each in names if not isinstance(each.ctx, ast.Load)}
+    assigned |= names_in(loop.target) if isinstance(loop, ast.For) else set()
+    values = ChainMap(dict(frame.f_locals), frame.f_globals)
+    return {each.id: values[each.id] for each in names if each.id in values and each.id not in assigned}
 
 
 @lru_cache(maxsize=512)

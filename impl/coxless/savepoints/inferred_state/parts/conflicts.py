@@ -1,20 +1,27 @@
 """Values that both the script and the training set: lists are merged, conflicts are named, and `--reset` decides."""
 
-from collections.abc import Callable
+import copy
+import marshal
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any
 
-from coxless._internal.state.changes import UNKNOWN, Change, merged_list, same
+import xxhash
+
+from coxless._internal.state.changes import UNKNOWN, Change, Text, merged_list, same
 from coxless.protocol.text import printable
 from coxless.runtime.config import Settings
-from coxless.savepoints._internal.plain import is_assignable, plain
+from coxless.savepoints._internal.plain import ITEMS, is_assignable, plain
 from coxless.savepoints.inferred_state.parts.scope import TRACKED, Scope, read
 from coxless.savepoints.inferred_state.script import timers
-from coxless.savepoints.inferred_state.script.places import Place
-from coxless.savepoints.rank.parts.part import Draft, Part, Resume
+from coxless.savepoints.inferred_state.script.places import FIELDS, Place
+from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 
 _NAMED = 6
+_WITHOUT_REFERENCES = 2
+"""The last version of marshal whose bytes do not depend on which equal items are one object."""
 _NO_SUCH_VALUE = (
-    "--reset %s has no effect: the script gives no number, string, short list or small tensor of that name "
+    "--reset %s has no effect: the script gives no number, string, list or small tensor of that name "
     "before the place where it resumes. Use a name as the table of edits shows it."
 )
 _ENDED_AT_ONCE = (
@@ -38,11 +45,30 @@ class Conflicts(Part):
         self._sources: list[str] = []
         self._has_loops = False
         self._tracked = {path: each for path, each in read(scope.tracked()).items() if _is_compared_here(path, each)}
+        self._long: dict[str, str] = {}
+        """By path, the `_description` of each list or dictionary that is too long for `plain`."""
+        self._initial: dict[str, Any] = {}
+        """Copies of those that `--reset` names."""
+        self._describe(scope.tracked())
+
+    def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
+        """Describe the long lists and dictionaries, before any variable is restored."""
+        if not loop.depth:
+            self._describe(self._scope.carried())
+
+    def _describe(self, found: Iterable[Place]) -> None:
+        wanted = Settings().reset()
+        for place in found:
+            if text := _description(place.value):
+                self._long[place.path] = text
+                if place.label in wanted:
+                    self._initial[place.path] = copy.deepcopy(place.value)
 
     def save(self, draft: Draft) -> None:
         """Add what the set-up has built. A string that has stayed as it is may be a secret, and is left out."""
         built = self._scope.built
         changed = (each for each in self._scope.changed() if each.path in built)
+        draft.own["built long"] = dict(self._long)
         draft.own["built"] = self._tracked | {
             each.path: built[each.path]
             for each in changed
@@ -58,7 +84,9 @@ class Conflicts(Part):
         found, self._has_loops = [*scope.carried(), *scope.tracked()], bool(resume.own["loops"])
         for place in found:
             path, fresh = place.path, scope.fresh.get(place.path, UNKNOWN)
-            if place.label in wanted and fresh is not UNKNOWN:
+            if path in self._long:
+                self._compare_long(resume, place)
+            elif place.label in wanted and fresh is not UNKNOWN:
                 resume.amend(
                     place,
                     Change(f"`{place.label}`", then.get(path, UNKNOWN), plain(fresh), True, plain(place.value)),
@@ -71,11 +99,19 @@ class Conflicts(Part):
                 if is_own and fresh is not UNKNOWN and not same(value := plain(place.value), plain(fresh)):
                     self._restored[place.label] = place.name, value
         self._sources = timers.sources(scope.baseline) if self._restored else []
-        known = [each.label for each in found if each.path in scope.fresh]
+        known = [each.label for each in found if each.path in scope.fresh or each.path in self._initial]
         known += [*resume.context.unplaced, *(each.strip("`") for each in resume.context.amendments)]
         for name in set(wanted).difference(known):
             self._warn(_NO_SUCH_VALUE, printable(name))
         self._name_time_budgets()
+
+    def _compare_long(self, resume: Resume, place: Place) -> None:
+        """One that the training has changed stays as saved, unless `--reset` names it."""
+        now, initial = self._long[place.path], self._initial.get(place.path)
+        then = resume.own.get("built long", {}).get(place.path, now)
+        if (initial is not None or then != now) and not resume.resized:
+            saved, applies = Text(_description(place.value) or "?"), initial is not None
+            resume.amend(place, Change(f"`{place.label}`", Text(then), Text(now), applies, saved), initial)
 
     def _name_time_budgets(self) -> None:
         """Only the user knows whether such a limit is for the whole training, or for each launch."""
@@ -102,6 +138,14 @@ def _is_compared_here(path: str, value: object) -> bool:
     """`Edits` has the numbers of the tracked objects, since the set-up may read them."""
     is_derived = ".param_groups[" in path or path.endswith((".base_lrs", ".min_lrs", ".max_lrs"))
     return type(value) in (str, list, tuple) and not is_derived
+
+
+def _description(value: Any) -> str:
+    """Return the length and a checksum of a list or a dictionary of plain data that is too long for `plain`, or ""."""
+    if type(value) in (list, dict) and len(value) > (ITEMS if type(value) is list else FIELDS):
+        with suppress(ValueError):  # it holds other objects
+            return f"{len(value)} items #{xxhash.xxh32_hexdigest(marshal.dumps(value, _WITHOUT_REFERENCES))}"
+    return ""
 
 
 def _merge(resume: Resume, place: Place, then: Any, now: Any) -> None:

@@ -5,21 +5,25 @@ No savepoint holds them, since the training leaves them alone. No sample is load
 
 import math
 import os
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from coxless._internal.pytorch.dtensors import local
+from coxless._internal.pytorch.private import version_of
 from coxless._internal.state.changes import UNKNOWN, Change
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.checksum import checksum
 from coxless._internal.trees.mapping import mapped
 from coxless.savepoints._internal.introspection.kinds import may_be_address
 from coxless.savepoints._internal.plain import OPAQUE, plain
+from coxless.savepoints.inferred_state.script import timers
 from coxless.savepoints.inferred_state.variables.carrier import Carrier, carrier_of
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.state.tensors import Tensors
@@ -32,6 +36,9 @@ _SHORT = 16
 
 Digest = tuple[int, int | None]
 """Of the contents; and for a short container also of the contents in any order."""
+Sums = tuple[float, float, float]
+"""Of a table of floats: the norm, a sum that depends on the order, and the relative error that rounding may cause."""
+_ROUNDING = 1e-5
 
 
 class Inputs(Part):
@@ -43,12 +50,14 @@ class Inputs(Part):
         self._tensors = tensors
         self._carriers: list[Carrier] = []
         self._digests: dict[str, Digest] = {}
+        self._sums: dict[str, Sums] = {}
 
     def begin_loop(self, loop: LoopStart, resume: Resume | None) -> None:
         """Take the digests, before any variable is restored."""
         self._carriers[loop.depth :] = [carrier_of(loop.variables)]
         if not loop.depth:
-            self._digests = dict(islice(self._find(), _TABLES))
+            self._digests, objects = dict(islice(self._find(), _TABLES)), self._carriers[0].baseline.objects
+            self._sums = {path: found for path in self._digests if (found := sums(objects[path]))}
 
     def _find(self) -> Iterator[tuple[str, Digest]]:
         baseline, tracked = self._carriers[0].baseline, {0}
@@ -63,7 +72,7 @@ class Inputs(Part):
         for carrier in self._carriers:
             for key in carrier.baseline.changed:
                 self._digests.pop(self._carriers[0].baseline.paths.get(key, ""), None)
-        draft.own["inputs"] = dict(self._digests)
+        draft.own["inputs"], draft.own["sums of inputs"] = dict(self._digests), self._sums
 
     def verify(self, resume: Resume) -> None:
         """Name the tables that differ, and that the resume has not restored."""
@@ -81,12 +90,27 @@ class Inputs(Part):
             other.remove(path)
             resume.context.note(Change(f"`{path.removeprefix('__main__.')}`", UNKNOWN, plain(objects[path]), True))
         resume.context.verified.append("samples of the set-up's data")
-        if other:
+        if other := other and self._unexplained(other, resume):
             names = ", ".join(f"`{path.removeprefix('__main__.')}`" for path in other[:4])
             resume.context.other_inputs = (
                 f"the set-up has computed other contents, or another order, for {names}. Unless you mean that, seed "
                 "what draws them, and sort sets and lists of files."
             )
+
+    def _unexplained(self, paths: list[str], resume: Resume) -> list[str]:
+        """Leave out the tables that differ only by the rounding of a kernel, or by memory that nothing has written."""
+        baseline, context, then = self._carriers[0].baseline, resume.context, resume.own.get("sums of inputs", {})
+        empty = timers.uninitialized(timers.parsed(timers.sources(baseline, baseline.watched)))
+        found = []
+        for path in paths:
+            value = baseline.objects[path]
+            if path in then and path in self._sums and are_close(then[path], self._sums[path]):
+                context.is_rounded = True
+            elif not isinstance(value, Tensor | np.ndarray) or empty.isdisjoint(re.findall(r"\w+", path)):
+                found.append(path)
+            elif isinstance(value, np.ndarray) or version_of(value):  # the set-up may have filled a part of it
+                context.amended.append(f"`{path.removeprefix('__main__.')}` (allocated without contents)")
+        return found
 
 
 def _is_a_setting(value: Any) -> bool:
@@ -97,6 +121,25 @@ def _is_a_setting(value: Any) -> bool:
 def differs(then: Digest, now: Digest) -> bool:
     """Return whether data has changed, or a setting has only changed its order."""
     return then[0] != now[0] and then[1] == now[1]
+
+
+def sums(value: Any) -> Sums | None:
+    """Return the sums of the numbers that `digest` covers; None unless they are floats."""
+    if isinstance(value, Tensor) and value.is_floating_point():
+        error, numbers = torch.finfo(value.dtype).eps, _head(value).cpu().double().numpy().ravel()
+    elif isinstance(value, np.ndarray) and value.dtype.kind == "f":
+        error, numbers = np.finfo(value.dtype).eps, np.frombuffer(_head(value), value.dtype).astype(float)
+    else:
+        return None
+    with np.errstate(all="ignore"):  # unwritten memory has any bits
+        weights = 1 + np.arange(len(numbers)) * 0.618034 % 1
+        return math.sqrt((numbers * numbers).sum()), float((numbers * weights).sum()), max(_ROUNDING, float(error))
+
+
+def are_close(then: Sums, now: Sums) -> bool:
+    """Return whether two tables differ only by rounding."""
+    margin = 2 * now[2] * min(then[0], now[0])
+    return math.isfinite(margin) and abs(then[0] - now[0]) <= margin and abs(then[1] - now[1]) <= margin
 
 
 def digest(value: Any) -> Digest | None:

@@ -1,6 +1,6 @@
 """The attributes of a tracked object that are left to its own `load_state_dict`, and a check that it restores them."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from inspect import unwrap
 from types import CodeType, FunctionType
 from typing import Any
@@ -32,8 +32,8 @@ from coxless.savepoints.rank.parts.part import Draft, Part, Resume
 _COMPUTED = frozenset({"__dict__", "vars", "setattr", "__setattr__"})
 _DEEPEST = 6
 _NOT_RESTORED = (
-    "After load_state_dict, %s is not what it was at the savepoint, so results can differ. Let state_dict and "
-    "load_state_dict cover all of it, or name a cache in not_carried."
+    "load_state_dict has not restored {}. Let state_dict and load_state_dict cover all of it, or name a cache in "
+    "not_carried."
 )
 
 Chain = tuple[str, ...]
@@ -43,10 +43,10 @@ Chain = tuple[str, ...]
 class Restored(Part):
     """The code of `load_state_dict` tells which attributes it uses. All others are carried like those of any object."""
 
-    def __init__(self, objects: Mapping[str, Any], tracked: Iterable[object], warn: Callable[..., None]) -> None:
+    def __init__(self, objects: Mapping[str, Any], tracked: Iterable[object]) -> None:
         """objects: by name, as they are built. tracked: all that is saved by itself."""
         self._objects = {name: each for name, each in objects.items() if kind_of(type(each)) is Kind.OBJECT}
-        self._tracked, self._warn = set(map(id, tracked)), warn
+        self._tracked = set(map(id, tracked))
         self._built = self._checksums()
         self.left_alone: list[Without] = []
 
@@ -79,8 +79,7 @@ class Restored(Part):
         if resume.context.is_edited:  # the rates that a scheduler remembers follow an edit
             saved = {path: each for path, each in saved.items() if not path.endswith(LAST_RATES)}
         if lost := ", ".join(f"`{path}`" for path, each in saved.items() if now.get(path) != each):
-            self._warn(_NOT_RESTORED, lost)
-            resume.context.suspect(f"load_state_dict has not restored {lost}.")
+            resume.context.lose(_NOT_RESTORED.format(lost))
 
     def _checksums(self) -> dict[str, str]:
         return {

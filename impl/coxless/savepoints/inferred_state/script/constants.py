@@ -9,7 +9,7 @@ from typing import Any
 from coxless._internal.introspection import frames
 from coxless.savepoints._internal.clocks import clock_of
 from coxless.savepoints._internal.introspection.kinds import Kind, fields, kind_of
-from coxless.savepoints._internal.introspection.libraries import Without, is_script
+from coxless.savepoints._internal.introspection.libraries import Without, is_script, script_frames
 from coxless.savepoints.inferred_state.script import frame_variables
 from coxless.savepoints.inferred_state.script.flow import flow_of, globals_read, is_module
 from coxless.savepoints.inferred_state.script.liveness import place_of
@@ -31,6 +31,28 @@ def constants(
         tracked: The objects, or the attributes of one, that a resume has restored already.
         since: The time.time() at which the set-up began. Its readings of a clock are left out.
     """
+    found = _readable(frame, objects, tracked)
+    numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
+    return {
+        name: f"{value:.4g}" if type(value) is float else str(value)
+        for name, value in numbers.items()
+        if not clock_of(value, since)
+    }
+
+
+def unassigned(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object]) -> dict[str, Any]:
+    """What the loop or a function around it can read later, apart from the variables that the loop assigns."""
+    head = place_of(frame.f_code, frame.f_lasti)
+    assigned = {*head.assigned, *head.assigned_globals}
+    found = {name: each for name, each in _readable(frame, objects, tracked).items() if name not in assigned}
+    around = script_frames()
+    for each in around[around.index(frame) + 1 :] if frame in around else ():
+        values = frame_variables.read(each, place_of(each.f_code, each.f_lasti).live)
+        found |= {f"{each.f_code.co_name.strip('<>')}.{name}": value for name, value in values.items()}
+    return found
+
+
+def _readable(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[object]) -> dict[str, Any]:
     code, home = frame.f_code, frames.package_of(frame.f_globals)
     functions = [each for each in objects.values() if type(each) is FunctionType and is_script(each.__globals__, home)]
     readers = [(each.__code__, each.__globals__) for each in functions]
@@ -48,12 +70,7 @@ def constants(
             for key in named.intersection(held := fields(owner)):
                 if (id(owner), key) not in restored:
                     found[f"{name}.{key}" if kind is Kind.OBJECT else f"{name}[{key!r}]"] = held[key]
-    numbers = {name: value for name, value in found.items() if type(value) in (int, float) and abs(value) < _LARGEST}
-    return {
-        name: f"{value:.4g}" if type(value) is float else str(value)
-        for name, value in numbers.items()
-        if not clock_of(value, since)
-    }
+    return found
 
 
 def bound_numbers(function: object) -> dict[str, Any]:

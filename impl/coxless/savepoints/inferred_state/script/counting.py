@@ -17,6 +17,7 @@ from typing import Any
 
 from coxless._internal.pytorch.compiled import trace_as
 from coxless.savepoints._internal.observers import observing
+from coxless.savepoints.rank.inexact import Inexact
 
 ENUMERATE = builtins.enumerate
 """The builtin, also while it is replaced."""
@@ -60,9 +61,11 @@ def resumed_batch(cursor: object, skipped: int, warn: Callable[..., None]) -> No
             counter.source, counter.offset = cursor, skipped
         elif counter.source is cursor:
             warn(
-                "What lies between enumerate() and the loader takes several batches for one item. After the resume, it "
-                "counts on from the number of batches, which may not be the number of items. "
-                "Loop over the loader directly, or use state.enumerate()."
+                Inexact(
+                    "What lies between enumerate() and the loader takes several batches for one item. After the "
+                    "resume, it counts on from the number of batches, which may not be the number of items. "
+                    "Loop over the loader directly, or use state.enumerate()."
+                )
             )
 
 

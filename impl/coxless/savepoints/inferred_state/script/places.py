@@ -22,7 +22,7 @@ from coxless.savepoints.inferred_state.script.flow import is_module, variables_o
 from coxless.savepoints.inferred_state.variables.baseline import Baseline
 from coxless.savepoints.inferred_state.variables.bookkeeping import is_among
 
-_FIELDS, _DEPTH = 256, 3
+FIELDS, _DEPTH = 256, 3
 """A dictionary with more fields is data, and so is a deeper structure."""
 _OF_A_LONG_LIST = re.compile(r"\[\d{3,}\]")
 _WITH_FIELDS = (Kind.OBJECT, Kind.MODULE, Kind.MAPPING, Kind.CELL)
@@ -82,7 +82,7 @@ def fields_of(path: str, label: str, owner: Any, ignored: frozenset[str] = froze
     """Yield the attributes of an object, or the entries of a small dictionary."""
     held, is_mapping = fields(owner), kind_of(type(owner)) is Kind.MAPPING
     home = None if type(owner) in (Global, Globals) else type(owner)
-    for key, value in list(held.items()) if len(held) <= _FIELDS else ():
+    for key, value in list(held.items()) if len(held) <= FIELDS else ():
         if type(key) in (str, int) and not (may_be_address(key) or (ignored and is_among(key, ignored))):
             shown = f"{label}[{key!r}]" if is_mapping else key if type(owner) is Global else f"{label}.{key}"
             yield Place(f"{path}.{key}", shown, str(key), value, partial(set_field, owner, key), id(owner), home)

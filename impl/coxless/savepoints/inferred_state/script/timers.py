@@ -15,6 +15,7 @@ from coxless.savepoints.inferred_state.variables.baseline import Baseline
 CLOCK_FUNCTIONS = dict.fromkeys(("time", "time_ns", "now"), WALL) | dict.fromkeys(
     ("monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "default_timer"), MONOTONIC
 )
+_EMPTY = ("empty", "empty_like", "empty_strided", "new_empty")
 
 
 class Assigned(NamedTuple):
@@ -78,21 +79,36 @@ def _clock_in(value: ast.AST, known: Mapping[str, Assigned]) -> Assigned | None:
     return None
 
 
+def durations(trees: Sequence[ast.AST]) -> set[str]:
+    """Return the names to which the code assigns a difference of a clock, as in `took = time.time() - began`."""
+    clocks = assigned_clocks(trees)
+    assignments = (pair for tree in trees for node in ast.walk(tree) for pair in _assignments(node))
+    return {name for to, value in assignments if _has_duration(value, clocks) for name in _names(to)}
+
+
 def summed_durations(trees: Sequence[ast.AST]) -> set[str]:
     """Return the names to which the code adds differences of a clock, as in `spent += time.time() - began`."""
-    nodes, clocks = [node for tree in trees for node in ast.walk(tree)], assigned_clocks(trees)
-
-    def is_duration(value: ast.AST) -> bool:
-        differences = (each for each in ast.walk(value) if isinstance(each, ast.BinOp) and isinstance(each.op, ast.Sub))
-        return any(_clock_in(each.left, clocks) for each in differences)
-
-    durations = {
-        name for node in nodes for to, value in _assignments(node) if is_duration(value) for name in _names(to)
-    }
-    sums = (node for node in nodes if isinstance(node, ast.AugAssign))
+    clocks, known = assigned_clocks(trees), durations(trees)
+    sums = (node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.AugAssign))
     return set().union(
-        *(_names(each.target) for each in sums if is_duration(each.value) or _names(each.value) & durations)
+        *(_names(each.target) for each in sums if _has_duration(each.value, clocks) or _names(each.value) & known)
     )
+
+
+def _has_duration(value: ast.AST, clocks: Mapping[str, Assigned]) -> bool:
+    differences = (each for each in ast.walk(value) if isinstance(each, ast.BinOp) and isinstance(each.op, ast.Sub))
+    return any(_clock_in(each.left, clocks) for each in differences)
+
+
+def uninitialized(trees: Iterable[ast.AST]) -> set[str]:
+    """Return the names to which the code assigns memory of `empty` or a function like it."""
+
+    def allocates(value: ast.AST) -> bool:
+        calls = (each.func for each in ast.walk(value) if isinstance(each, ast.Call))
+        return any(getattr(each, "attr", None) in _EMPTY or getattr(each, "id", None) in _EMPTY for each in calls)
+
+    assignments = (pair for tree in trees for node in ast.walk(tree) for pair in _assignments(node))
+    return {name for to, value in assignments if allocates(value) for name in _names(to)}
 
 
 def is_compared(names: Iterable[str], trees: Iterable[ast.AST]) -> bool:

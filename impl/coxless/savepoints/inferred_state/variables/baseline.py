@@ -64,7 +64,7 @@ _WRAPPER = ".<wrapper>"
 _PLAIN = ("argparse", "types")
 _OTHER_HOOKS = "its hooks: register them where it is built"
 _CACHE = 'a functools cache: if it may begin empty, give the function the attribute not_carried = ("cache",)'
-_ENVIRONMENT = "an environment variable: set it in every iteration, or use a variable of the script"
+_ENVIRONMENT = "an environment variable: use a variable of the script"
 _LAZY = "a lazy import that the loop has resolved: use it before the loop, or import it without `lazy`"
 
 _Found = Iterator[tuple[str, Any]]

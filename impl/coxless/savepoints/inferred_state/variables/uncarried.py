@@ -14,20 +14,28 @@ from coxless._internal.introspection.frames import package_of
 from coxless.savepoints._internal.introspection.kinds import Kind, kind_of
 from coxless.savepoints.inferred_state.script.flow import globals_read
 from coxless.savepoints.rank.extensions.variables import Findings
+from coxless.savepoints.rank.inexact import Inexact
 
 _DEPTH, _WIDTH = 5, 2000
 """Of the search for a tracked loader within an iterator."""
 _ADVICE = {
     ": |^assigned together": "",
-    "an open file": "Open a log file with mode 'a'.",
+    "an open file": "Read it before the loop, or through a tracked loader.",
     "iterator|reads ahead": "Pass its loader to coxless.track().",
     "this time": "Let each start build it in the same way.",
     "^a (function|method|partial|new |layer)|from before the loop": (
-        "Make it before the loop, or in every epoch from then on: under `if epoch >= k:`, not `if epoch == k:`."
+        "Make it before the loop, and let it read a variable that the loop sets."
     ),
     "": "Keep it in numbers, tensors and containers, or pass an object whose state_dict() has it to coxless.track().",
 }
 """By the first pattern that is found in a reason. A reason with a colon has its own."""
+_LOST = Inexact(
+    "%s cannot carry %s If the training does not depend on it, or each start makes it again, declare it: a variable "
+    'with state.local("name") before the loop, an attribute with not_carried = ("name",) in its class.'
+)
+_WRITTEN = "a file that it only writes: open a log with mode 'a'"
+_HARMLESS = re.compile(f"{_WRITTEN}|does not show whether it changes|a lazy import|a writable mapping")
+"""The reasons from which it does not follow that the training loses anything."""
 _BEFORE_A_VOWEL = re.compile(r"^a (?=[aeioAEIO]|[uU](?!s|ni|i|U)|nd|[FHLMNRSX][A-Z])")
 
 
@@ -37,7 +45,8 @@ class Losses(Findings):
     def __str__(self) -> str:
         names = ", ".join(f"`{path}` ({_BEFORE_A_VOWEL.sub('an ', what)})" for path, what in self)
         advice = dict.fromkeys(next(_ADVICE[key] for key in _ADVICE if re.search(key, what)) for _, what in self)
-        return " ".join([f"{names}. After a fault that begins anew, so results can differ.", *filter(None, advice)])
+        effect = "" if all(_HARMLESS.search(what) for _, what in self) else ", so results can differ"
+        return " ".join([f"{names}. After a fault that begins anew{effect}.", *filter(None, advice)])
 
 
 class Uncarried:
@@ -66,8 +75,10 @@ class Uncarried:
         """Notes a path, unless its value resumes."""
         if path in self._reasons or self.resumes(value):
             return
-        if has_position(value):
-            reason = "an open file" if isinstance(value, io.IOBase) else "an iterator"
+        if isinstance(value, io.IOBase):
+            reason = "an open file" if value.readable() else _WRITTEN
+        elif has_position(value):
+            reason = "an iterator"
         self._reasons[path] = str(reason)
 
     def add_unrestored(self, path: str, reason: object) -> None:
@@ -79,7 +90,10 @@ class Uncarried:
         """Warns of the paths that were added since the last call."""
         if new := list(self._reasons.items())[self._told :]:
             self._told = len(self._reasons)
-            self._warn("%s cannot carry %s", self._who, Losses(new))
+            if harmless := Losses(each for each in new if _HARMLESS.search(each[1])):
+                self._warn("%s cannot carry %s", self._who, harmless)
+            if lost := Losses(each for each in new if each not in harmless):
+                self._warn(_LOST, self._who, lost)
 
 
 def has_position(value: Any) -> bool:

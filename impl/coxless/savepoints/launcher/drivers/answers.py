@@ -31,10 +31,10 @@ from coxless.savepoints.vitals import Finding
 logger = logging.getLogger(__name__)
 
 _NOT_EXACT = (
-    "the resume at step %d is not exact, and --exact forbids that. Mend the difference that the log names. Only if "
-    "the first run of that step was the faulty one, as after a drift, delete the files */fingerprints.* in its "
-    "checkpoint, and launch again"
+    "the resume at step %d is not exact. Mend the difference that the log names, or accept it with --allow-inexact, "
+    "and launch again"
 )
+_WOULD_DIFFER = "rank %d cannot resume exactly. %s To train on all the same, add --allow-inexact"
 
 _FOR_A_LATE_RANK = 60.0
 _TELL_EVERY = 0.5
@@ -114,6 +114,9 @@ class Answers:
                 return calls.Expected(driver.fingerprints.of(savepoint, of))
             case calls.Checked():
                 self._checked(start, rank, call)
+            case calls.Differs(reason):
+                self._end_if_exact(start, _WOULD_DIFFER % (start.ranks[rank], printable(reason)))
+                self.verdicts.can_differ = True
             case calls.Untracked(findings):
                 self.verdicts.add_untracked(findings)
             case calls.Loaded():
@@ -202,7 +205,7 @@ class Answers:
     def _compare_replicas(self, start: Start, rank: int, written: calls.Written) -> str:
         """Have the replicas compared once all ranks here have written. Returns why the copy must not count.
 
-        With --exact the last rank's copy counts only afterwards. So a savepoint with a drifted replica is never whole,
+        By default the last rank's copy counts only afterwards. So a savepoint with a drifted replica is never whole,
         and neither a commit nor the end of the job can put it in the place of the last good one.
         """
         driver = self._driver
@@ -221,8 +224,7 @@ class Answers:
             return ""
         if isinstance(outcome, Finding):
             with driver.lock:
-                driver.dispatch(on.Fatal(f"{outcome.text}, and --exact forbids that"))
-                self.wait(start, lambda: False)
+                self._end_if_exact(start, f"{outcome.text}. If the script means that, add --allow-inexact")
         reason = f"the replicas of step {facts.step} cannot be compared: {outcome}"
         if facts.final or facts.last:  # no later savepoint would make up for it
             logger.warning("%s", printable(reason))
@@ -330,8 +332,12 @@ class Answers:
         return calls.Noted(drill=True)
 
     def _checked(self, start: Start, rank: int, call: calls.Checked) -> None:
-        driver, first = self._driver, self.verdicts.add(start, rank, call)
-        if call.result is Result.DIFFERS and driver.job.settings.exact():
-            if first:
-                driver.dispatch(on.Fatal(_NOT_EXACT % self.verdicts.step_of(start)))
-            self.wait(start, lambda: False)  # so no later savepoint replaces the right one
+        self.verdicts.add(start, rank, call)
+        if call.result is Result.DIFFERS:
+            self._end_if_exact(start, _NOT_EXACT % self.verdicts.step_of(start))
+
+    def _end_if_exact(self, start: Start, reason: str) -> None:
+        """End the job, unless it has --allow-inexact. The rank waits, so no later savepoint replaces the right one."""
+        if self._driver.job.settings.exact():
+            self._driver.dispatch(on.Fatal(reason))
+            self.wait(start, lambda: False)

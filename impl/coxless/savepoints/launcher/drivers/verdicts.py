@@ -40,6 +40,8 @@ class Verdicts:
         self._differences: list[str] = []
         self._untracked: dict[str, str] = {}
         self._drilled, self._earlier_outages = "", 0
+        self.can_differ = False
+        """Whether the job has accepted a warning that results can differ. No resume is called exact then."""
 
     def begin_drill(self) -> None:
         """A rank is about to be killed, so the next outage is the drill's."""
@@ -64,9 +66,9 @@ class Verdicts:
         why = f" (of step {self._history.resumed_at} only the weights were saved)" * (start.earlier_step is not None)
         return f"the resume at step {self.step_of(start)}{why}"
 
-    def add(self, start: Start, rank: int, checked: Checked) -> str:
-        """A rank of this machine has compared its step. Returns the sentence for a start's first difference, or ""."""
-        step, text = self.step_of(start), ""
+    def add(self, start: Start, rank: int, checked: Checked) -> None:
+        """A rank of this machine has compared its step. Log the first difference of a start, and the verdict of all."""
+        step = self.step_of(start)
         has_differed = any(each.result is Result.DIFFERS for each in start.verdicts.values())
         if checked.result is Result.DIFFERS and not has_differed:
             reason = _with_changes(checked.reason, checked)
@@ -77,7 +79,6 @@ class Verdicts:
         start.verdicts[rank] = checked
         if len(start.verdicts) == len(start.ranks):
             self._conclude(start, max(start.verdicts.values(), key=_severity))
-        return text
 
     def add_untracked(self, findings: Mapping[str, str]) -> None:
         """Log what the linter of a rank has found, unless another rank or start has named it."""
@@ -87,6 +88,9 @@ class Verdicts:
                 logger.warning("drill: %s", printable(text))
 
     def _conclude(self, start: Start, checked: Checked) -> None:
+        if self.can_differ and checked.result in (Result.EXACT, Result.CLOSE):
+            reason = f"a warning above names what is not restored; {checked.reason}"
+            checked = Checked(Result.UNCHECKED, reason, checked.changed)
         step, result = self.step_of(start), checked.result
         if result is not Result.DIFFERS:
             text = f"{self._subject(start)} {_WORDS[result]}"

@@ -38,6 +38,7 @@ _SETTLED = 2
 """After so many steps the optimizers have their state, and it is known which gradients matter."""
 _DRILL = 3
 """After so many steps of a job's first start, `--drill` wants a savepoint."""
+_LONGEST_REASON = 2000
 
 
 class NotProtectedError(Exception):
@@ -140,6 +141,9 @@ class Client:
         self._sampler: Sampler | None = None
         self.replicated: Callable[[], Iterable[Replicated]] = tuple
         """Gives the models whose replicas are compared at a savepoint."""
+        self.local_names: set[str] = set()
+        """The variables that the present training does not depend on, as `State.local` has declared."""
+        self._thread, self._untold = (os.getpid(), threading.get_ident()), ""
 
     @functools.cached_property
     def of_release(self) -> Any:
@@ -190,7 +194,7 @@ class Client:
         with observing(SAMPLING):
             self._sampler = self._sampler or Sampler(self.row, *self.exchange(calls.Watch())[1])
             self._sampler.follow()
-        record = self.record
+        record, self.local_names = self.record, set()
         if record.has_only_weights:
             self.discard()
         if record.resume_step is not None and self._weights_step < 0 and (self._latest or record.has_only_weights):
@@ -235,6 +239,16 @@ class Client:
         """Say why the job cannot train with this number of ranks. The launcher ends this process."""
         self.call(calls.Refuse(reason))
 
+    def differs(self, reason: str) -> None:
+        """Say why a resume differs, or would. Without `--allow-inexact` the launcher ends this process.
+
+        Any thread may call it. For another than the training's, the launcher hears of it before the next savepoint.
+        """
+        if self._thread == (os.getpid(), threading.get_ident()):
+            self.call(calls.Differs(reason[:_LONGEST_REASON]))
+        else:
+            self._untold = self._untold or reason
+
     def reached(self, *, stepped: bool, wanted: bool, unfit: bool = False, final: bool = False) -> bool:
         """Count a boundary, and return whether `save` has to be called there.
 
@@ -271,6 +285,9 @@ class Client:
 
     def _ask(self, *, wanted: bool, final: bool) -> bool:
         self.running()
+        if reason := self._untold:
+            self._untold = ""
+            self.call(calls.Differs(reason[:_LONGEST_REASON]))
         if self._grant is not None:  # the script has caught an error of the last one
             self.call(calls.NotWritten(f"rank {self.rank} has raised an error in it"))
         if self.row[RELEASED]:  # the script's own handler of SIGTERM may be cutting its loops short

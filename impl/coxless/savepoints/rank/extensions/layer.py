@@ -6,6 +6,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
+from coxless._internal.introspection.carried.source import read_by_loop
 from coxless._internal.state.values import Values
 from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.rank.extensions.variables import NamedNumbers, Variables
@@ -52,7 +53,7 @@ class Layer:
     ) -> LoopStart:
         """Watch a loop that begins in this frame. place: its depth and its name."""
         variables = Variables({}, warn=warn) if place[0] else NamedNumbers(self.training.values)
-        return LoopStart(*place, variables, frame)
+        return LoopStart(*place, variables, frame, readable=partial(read_by_loop, frame))
 
     def watch_roots(self, roots: Mapping[str, object], left_alone: list[object]) -> LoopStart:
         """Watch the objects of a framework whose loop begins."""
@@ -69,6 +70,10 @@ class Layer:
         """Return the numbers that a schedule's function has besides its arguments, by name."""
         keywords = function.keywords if isinstance(function, partial) else {}
         return {name: each for name, each in keywords.items() if type(each) in (int, float)}
+
+    def durations(self) -> set[str]:
+        """Return the names to which the script assigns a measured time."""
+        return set()
 
     def ended_at_once(self, *, has_stepped: bool) -> bool:
         """Log the restored values that may have ended a resumed training, and return whether there are any."""

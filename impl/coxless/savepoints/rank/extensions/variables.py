@@ -1,5 +1,6 @@
 """Extension points for the state that a script has not named. With explicit state none of it is saved."""
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -10,7 +11,12 @@ from coxless._internal.state.values import Values
 
 
 class Findings(list[Any]):
-    """The last argument of a warning, of which `warn_once` logs each item once."""
+    """Pairs of a variable's path and a reason: the last argument of a warning, of which `warn_once` logs each once."""
+
+    def without(self, names: Iterable[str]) -> list[Any]:
+        """Return those that are not of these variables or attributes, nor within them."""
+        declared = re.compile(rf"(.*:|__main__\.)?({'|'.join(map(re.escape, names)) or '(?!)'})\b")
+        return [each for each in self if not declared.match(each[0])]
 
 
 class Variables:

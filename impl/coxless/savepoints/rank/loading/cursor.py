@@ -9,13 +9,14 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from coxless._internal.state.changes import Change, Text
-from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint, differ
 from coxless.errors import StateMismatchError
 from coxless.savepoints._internal.introspection.libraries import Without
 from coxless.savepoints.adapters.datasets import streams_among
 from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.callers import Callers
 from coxless.savepoints.rank.extensions.data import Contents
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loading import edited, prepared, rereading
 from coxless.savepoints.rank.loading.anatomy import Anatomy, datasets_within, is_wrapper
 from coxless.savepoints.rank.loading.kept_iterators import KeptIterators
@@ -33,6 +34,27 @@ from coxless.savepoints.rank.loading.sources import (
 )
 from coxless.savepoints.rank.loading.threads import Gate
 from coxless.savepoints.rank.loading.workers import MOVED, Stamps
+
+_NO_SEED = Inexact(
+    "The random state of a loader's persistent workers cannot be restored, so their augmentations differ after a "
+    "fault. That takes torch's own DataLoader.__iter__, and no pass over it before track()."
+)
+_OWN_COPIES = Inexact(
+    "A loader's workers change `%s` in their own copies, which begin anew after a fault, so results can differ. Let a "
+    "sample depend only on its index and on random generators, or use num_workers=0."
+)
+_KEPT_WORKERS = Inexact(
+    "A wrapper has kept the iterator of its DataLoader beyond a pass, so the random state of the persistent workers "
+    "is lost, and results can differ. Use persistent_workers=False."
+)
+_UNSEEN = Inexact(
+    "The script has changed %s, which a loader's persistent workers do not see until a fault starts them anew, so "
+    "results can differ. Use persistent_workers=False, or keep it in shared memory."
+)
+_THREAD_DRAWS = Inexact(
+    "A loader has a thread that loads ahead, and draws random numbers outside of its DataLoader, so results can "
+    "differ from now on. Draw them in the dataset, or in the training loop."
+)
 
 
 def resumable(loader: Iterable[Any], *, rank: int, size: int, full_size: int, warn: Callable[..., None]) -> Cursor:
@@ -97,6 +119,8 @@ class Cursor:
         """Whether a resumed pass has not given the same batches again."""
         self._sizes, self._has_other_samples = (1, 1), False
         self._tells_cost, self._has_fallen_back = rank == 0, False
+        self._seen_by_workers = ""
+        """What the script had changed when the persistent workers began."""
         self._progress: Progress | None = None
         self._at_start: State = {}
         self._unsettled: State | None = None
@@ -116,6 +140,11 @@ class Cursor:
     def divided_samples(self) -> str:
         """A fingerprint of the dataset if the sampler divides it among the ranks, which then must agree; else ""."""
         return self._samples if self._own_layout["rank"] else ""
+
+    @property
+    def replays(self) -> bool:
+        """Whether a resume has to find the exact place. The user can give that up for a stream."""
+        return self._parts.replays
 
     @property
     def is_open(self) -> bool:
@@ -176,7 +205,7 @@ class Cursor:
         if cost and (text := rereading.notice(cost)):
             self._tells_cost = False
             self._warn("%s", text)
-        return {
+        state = {
             "rank": self._rank,
             "size": self._size,
             "samples": self._samples,
@@ -192,6 +221,10 @@ class Cursor:
             "workers": list(lasting.stamps.latest) if between else None,
             "pass": recorded,
         }
+        self._check_workers(state)
+        if self._progress and not lasting.running and lasting.seed is None and self._has_foreign_workers():
+            self._warn(_NO_SEED)
+        return state
 
     def load_state_dict(self, state: State) -> None:
         """Set all that outlives a pass, so that `len(loader)` and the next new pass are right.
@@ -207,11 +240,8 @@ class Cursor:
         self._parts.forget_loaded_place()
         if self._lasting.running or state["seed"] is not None:
             self._parts.end_workers()
-        elif self._parts.persistent and (self._parts.kept_iterator is not None or not self._parts.transparent):
-            self._warn(
-                "The random state of a loader's persistent workers cannot be restored, so their augmentations differ "
-                "from now on. That takes torch's own DataLoader.__iter__, and no pass over it before track()."
-            )
+        elif self._has_foreign_workers():
+            self._warn(_NO_SEED)
         self._lasting = Lasting(self._parts)
         self._lasting.seed = state["seed"]
         if own and len(state["workers"] or ()) == self._parts.workers:
@@ -219,13 +249,7 @@ class Cursor:
         if own and state["size"] == self._size:
             self._load_inner(state.get("inner"))
             self._contents.load_state_dict(state["contents"] if self._parts.is_opaque else None)
-        stamps = state["workers"] or (state["pass"] or {}).get("workers", ())
-        if moved := next((each[MOVED] for each in stamps if MOVED in each), None):
-            self._warn(
-                "A loader's workers change `%s` in their own copies, and begin anew now, so results can differ. Let a "
-                "sample depend only on its index and on random generators, or use num_workers=0.",
-                moved,
-            )
+        self._check_workers(state)
         if shuffled := state.get("shuffled"):  # Only older releases have that.
             self._warn(
                 "%s is changed in place and cannot be restored, so the samples may come in another order than without "
@@ -235,9 +259,18 @@ class Cursor:
         self._keep_layout(state["layout"])
         self._set(state, state)
 
+    def _has_foreign_workers(self) -> bool:
+        """Whether persistent workers may have begun in another way than by a pass of this cursor."""
+        return self._parts.persistent and (self._parts.kept_iterator is not None or not self._parts.transparent)
+
+    def _check_workers(self, state: State) -> None:
+        stamps = state["workers"] or (state["pass"] or {}).get("workers", ())
+        if moved := next((each[MOVED] for each in stamps if MOVED in each), None):
+            self._warn(_OWN_COPIES, moved)
+
     def _find_changes(self, state: State) -> None:
         is_allowed, count = self.may_change or state.get("may change"), state.get("count", self._count)
-        if state["samples"] != self._samples and not is_allowed:
+        if differ(state["samples"], self._samples) and not is_allowed:
             raise StateMismatchError(
                 f"the dataset of rank {self._rank} has other samples, or another order, than before the fault. Give "
                 "random_split and the like a generator with a fixed seed, and sort lists of files. If you have changed "
@@ -245,7 +278,7 @@ class Cursor:
             )
         sizes = None if self.keeps_batches else edited.batch_sizes(state, self._own_layout)
         self._sizes, self.changes = sizes or (1, 1), [Change("batch_size", *sizes, True, sizes[0])] if sizes else []
-        is_new = self.may_change and state["samples"] != self._samples
+        is_new = self.may_change and differ(state["samples"], self._samples)
         self._has_other_samples = is_new or count != self._count
         if self._has_other_samples:
             then = Text(f"{count} samples" if "count" in state else "?")
@@ -269,16 +302,15 @@ class Cursor:
         for cursor, state in zip(self.inner.values(), states, strict=True):
             if for_next_pass and state["pass"]:  # The wrapper has kept the iterator of a pass that was broken off.
                 cursor._unsettled = state
+            elif state["pass"]:
+                self._warn(_KEPT_WORKERS)
         return states
 
     def _load_inner(self, states: list[State] | None) -> None:
         for cursor, state in zip(self.inner.values(), states or (), strict=False):
             cursor.load_state_dict(state)
             if state["pass"]:
-                self._warn(
-                    "A wrapper has kept the iterator of its DataLoader beyond a pass, so the random state of the "
-                    "persistent workers is lost, and results can differ. Use persistent_workers=False."
-                )
+                self._warn(_KEPT_WORKERS)
 
     def _begin(self, recorded: State | None) -> Pass:
         if (earlier := self._open()) is not None and self._parts.persistent:
@@ -290,12 +322,11 @@ class Cursor:
         self._at_start = {"numbers": self._numbers(), "length": self._length(), "contents": self._contents.state_dict()}
         self._at_start |= {"inner": self._inner_states(for_next_pass=True), "direct": self.is_direct}
         lasting = self._lasting
-        if lasting.seed is not None and not lasting.running and (changed := self._contents.changed_for_workers()):
-            self._warn(
-                "The script has changed %s, which a loader's persistent workers did not see before the fault and do "
-                "now, so results can differ. Use persistent_workers=False, or keep it in shared memory.",
-                changed,
-            )
+        changed = self._contents.changed_for_workers() if self._parts.persistent else ""
+        if lasting.seed is None:
+            self._seen_by_workers = changed
+        elif changed and changed != self._seen_by_workers:
+            self._warn(_UNSEEN, changed)
         self._progress = Progress(self._parts, self._lasting, self._own, recorded)
         iterate = partial(_itself if self.is_direct else self._iterate, self._parts.loader)
         check = self.kept_iterators.begin_pass(is_direct=self.is_direct)
@@ -324,10 +355,7 @@ class Cursor:
             if opened is None:
                 opened, same = self._read_again(state, recorded | {"place": None})
         if opened.gate is not None and opened.gate.draws_elsewhere:
-            self._warn(
-                "A loader has a thread that loads ahead, and draws random numbers outside of its DataLoader, so "
-                "results can differ from now on. Draw them in the dataset, or in the training loop."
-            )
+            self._warn(_THREAD_DRAWS)
         elif not (same or parts.replays):
             self.has_other_batches = True
             self._warn("The stream has coxless_replay = False, so some samples may come twice and others not at all.")

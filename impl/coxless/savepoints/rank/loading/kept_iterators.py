@@ -11,6 +11,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from coxless._internal.pytorch.loaders import ITERATOR, ITERATOR_CLASS, batches_given
+from coxless.savepoints.rank.inexact import Inexact
 
 _DEPTH, _ITEMS = 4, 64
 _FACT = "takes the batches of all its passes from one iterator, `%s`"
@@ -54,7 +55,7 @@ class KeptIterators:
                         raise self._refusal(path)
                 elif max(then.values(), default=0) > 1 and not is_direct:  # a reset() may have prefetched one
                     self.lasting = path
-                    self._warn(f"A loader {NOT_RESUMED}", path)
+                    self._warn(Inexact(f"A loader {NOT_RESUMED}"), path)
 
         return check
 

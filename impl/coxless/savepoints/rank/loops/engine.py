@@ -7,11 +7,6 @@ from typing import Any, NamedTuple
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
 
 Tree = dict[str, Any]
-OTHER_HOOKS = (
-    "The model has %d hooks, and had %d before the fault, so results can differ: what an earlier iteration has "
-    "registered or removed is not restored. Register a hook once where the model is built, and let it read a variable "
-    "that the loop sets."
-)
 
 
 class Moment(NamedTuple):

@@ -9,9 +9,11 @@ Patches:
       get savepoints. The iterator of a tracked loader has another type. Of torch's private methods it has only
       `_shutdown_workers`, since the others would move the loader unseen.
     - `LRScheduler.step`, `ReduceLROnPlateau.step` and `CosineAnnealingWarmRestarts.step`, if `track` has an optimizer:
-      an untracked scheduler gets a warning.
+      an untracked scheduler is refused.
     - `Module.state_dict`, `Module.__reduce_ex__`, a global forward hook, and a filter for `torch.compile`'s warning
-      about it, in a resume until its loop: code that runs again on later weights gets a warning.
+      about it, in a resume until its loop: code that runs again on later weights ends the job.
+    - Events of `sys.monitoring` on three methods of `Module`, from the start of an epoch or the end of a loop up to the
+      model's first use: such code is refused before any fault.
 """
 
 import functools
@@ -33,21 +35,33 @@ from coxless._internal.patching import replaced
 from coxless._internal.pytorch.compiled import global_hooks_expected, unbroken_forward_hook, uncompiled_hook
 from coxless._internal.pytorch.dtensors import local
 from coxless._internal.pytorch.loaders import ITERATOR_CLASS, batches_given
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loading import passes
 from coxless.savepoints.rank.loading.anatomy import is_wrapper
 from coxless.savepoints.rank.loading.threads import gated
 from coxless.savepoints.rank.loops.iterators import OTHER_THREAD, Link, Pass
-from coxless.savepoints.rank.loops.loops import Loops
+from coxless.savepoints.rank.loops.loops import LATER_WEIGHTS, Loops
 from coxless.savepoints.rank.state.things import Things, optimizers_within
 
 LONG = 200
 """Updates without a savepoint, after which the user is told."""
 _ONE_PASS = ("deepspeed.runtime.dataloader",)
 """The modules of wrappers that make a DataLoader for each pass, which resumes with that pass."""
-_LATER_WEIGHTS = (
-    "The script uses, copies or saves its model before the loop that resumes. After a fault that code runs again on "
-    "later weights, so its results can differ from the first time. Move it to where the model is built, or behind the "
-    "training loop of the epoch."
+_OPTIMIZER = (
+    "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it before "
+    "coxless.track(), and name it there."
+)
+_SCHEDULER = Inexact(
+    "The script steps a scheduler (%s) that is not tracked. It begins anew after a fault: make it before "
+    "coxless.track(), and name it there."
+)
+_LOADER = Inexact(
+    "The script takes batches from a DataLoader that is not tracked, or whose iterator is older than coxless.track(). "
+    "It begins anew after a fault: name it in track(), before iter()."
+)
+_LASTING_LOADER = Inexact(
+    "A DataLoader with %s is not tracked. Its random state begins anew after a fault, so results can differ: make it "
+    "before coxless.track(), and name it there, even if it only serves an evaluation."
 )
 _SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau, lr_scheduler.CosineAnnealingWarmRestarts)
 
@@ -70,8 +84,10 @@ class Hooks:
         held = [getattr(each, "generator", None) for each in things.loaders.values()]
         self._generators = set(map(id, [None, torch.default_generator, *held, *things.given]))
         """Those that a resume restores."""
-        self._untracked: weakref.WeakKeyDictionary[Any, tuple[int, int]] = weakref.WeakKeyDictionary()
-        """Iterators of other DataLoaders: their batches at the last savepoint, and at how many that had grown."""
+        self._untracked = link.untracked
+        found = instances(ITERATOR_CLASS, Optimizer, DataLoader, *_SCHEDULERS)
+        self._seen = {id(each): (weakref.ref(each), -1) for each in found}
+        """Objects that may not be tracked, by id, each with the number of boundaries before its first use."""
         self._installed, self._replay = ExitStack(), ExitStack()
         install = self._installed.enter_context
         install(self._replay)
@@ -87,7 +103,7 @@ class Hooks:
         if loops.replays:
             self._watch_replay(things)
         else:
-            earlier = (each for each in instances(ITERATOR_CLASS) if id(each) not in self._loaders)
+            earlier = (each for each in found if isinstance(each, ITERATOR_CLASS) and id(each) not in self._loaders)
             self._untracked.update(dict.fromkeys(earlier, (0, 0)))
 
     def close(self) -> None:
@@ -98,13 +114,9 @@ class Hooks:
     def _after_step(self, optimizer: Optimizer, *_: object) -> None:
         loops, gradients = self._loops, self._engine.gradients
         if id(optimizer) not in self._optimizers:
-            if id(optimizer) in self._contained:
-                return
-            self._warn(
-                "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it "
-                "before coxless.track(), and name it there.",
-                type(optimizer).__name__,
-            )
+            if id(optimizer) not in self._contained and self._outlives_a_boundary(optimizer):
+                has_state = any(getattr(optimizer, "state", {}).values())
+                self._warn(Inexact(_OPTIMIZER) if has_state else _OPTIMIZER, type(optimizer).__name__)
             return
         has_begun = gradients.steps or loops.stack or (loops.is_marked and not loops.replays)
         if not has_begun and _only_allocates(optimizer):
@@ -124,12 +136,23 @@ class Hooks:
             )
 
     def _before_schedule(self, scheduler: Any) -> None:
-        if id(scheduler) not in self._schedulers and id(scheduler.optimizer) in self._optimizers:
-            self._warn(
-                "The script steps a scheduler (%s) that is not tracked. It begins anew after a fault: make it before "
-                "coxless.track(), and name it there.",
-                type(scheduler).__name__,
-            )
+        is_untracked = id(scheduler) not in self._schedulers and id(scheduler.optimizer) in self._optimizers
+        if is_untracked and self._outlives_a_boundary(scheduler):
+            self._warn(_SCHEDULER, type(scheduler).__name__)
+
+    def _outlives_a_boundary(self, thing: object) -> bool:
+        """Note that the script uses an object. Returns whether that was made or used before an earlier boundary.
+
+        Any other is made again by the iteration that a resume repeats. So is what a loader's worker makes.
+        """
+        if not (self._link.is_open and (self._loops.stack or self._loops.is_marked)):
+            return False
+        reference, first = self._seen.get(id(thing), (None, 0))
+        if reference is None or reference() is not thing:
+            self._seen = {key: each for key, each in self._seen.items() if each[0]() is not None}
+            self._seen[id(thing)] = weakref.ref(thing), self._engine.count
+            return False
+        return first != self._engine.count
 
     def _iter_of(self, kind: type[Any]) -> Callable[[Any], Iterator[Any]]:
         original = kind.__iter__
@@ -147,9 +170,9 @@ class Hooks:
             inner = self._inner.get(id(loader)) if self._link.is_open and kind is DataLoader else None
             if inner is not None and type(loader).__iter__ is __iter__:
                 return gated(loader, inner.begin())
-            if feed and type(loader) is kind and self._link.is_open and self._link.get() is None:
-                self._warn(OTHER_THREAD)
             iterator = original(loader)
+            if feed and type(loader) is kind and self._link.is_open and self._link.get() is None:
+                self._link.is_read_elsewhere(iterator, self._warn)
             is_tracked = id(loader) in self._loaders or (module_of(caller()) in _ONE_PASS and is_called_from(passes))
             if kind is DataLoader and not is_tracked and batches_given(iterator) is not None:
                 self._untracked[iterator] = 0, 0
@@ -180,22 +203,15 @@ class Hooks:
     def _check_lasting_state(self, loader: Any) -> None:
         """Only a first pass seeds persistent workers, so a new one would shift the global generator as well."""
         shuffles = id(getattr(loader.sampler, "generator", None)) not in self._generators
-        if self._loops.stack and (loader.persistent_workers or shuffles):
-            self._warn(
-                "A DataLoader with %s is not tracked. Its random state begins anew after a fault, so results can "
-                "differ: make it before coxless.track(), and name it there, even if it only serves an evaluation.",
-                "persistent workers" if loader.persistent_workers else "a generator of its own",
-            )
+        if (loader.persistent_workers or shuffles) and self._outlives_a_boundary(loader):
+            self._warn(_LASTING_LOADER, "persistent workers" if loader.persistent_workers else "a generator of its own")
 
     def _check_untracked(self) -> None:
         for iterator, (before, times) in list(self._untracked.items()) if self._untracked else ():
             if (now := batches_given(iterator) or 0) > before:
                 self._untracked[iterator] = now, times + 1
                 if times:
-                    self._warn(
-                        "The script takes batches from a DataLoader that is not tracked, or whose iterator is older "
-                        "than coxless.track(). It begins anew after a fault: name it in track(), before iter()."
-                    )
+                    self._warn(OTHER_THREAD if iterator in self._link.in_other_threads else _LOADER)
 
     def _watch_replay(self, things: Things) -> None:
         roots, install = set(map(id, things.modules.values())), self._replay.enter_context
@@ -203,7 +219,7 @@ class Hooks:
         def used(module: nn.Module, *_: object) -> None:
             if id(module) in roots and self._engine.has_later_weights and not self._link.callers.is_carrying():
                 self._engine.heads.has_used_later_weights = True
-                self._warn(_LATER_WEIGHTS)
+                self._warn(LATER_WEIGHTS)
 
         install(watching_use(used))
         install(self._link.callers.counting_from(self))

@@ -3,6 +3,7 @@
 import itertools
 import os
 import threading
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, cast
@@ -16,20 +17,22 @@ from coxless._internal.introspection.frames import (
     module_of,
 )
 from coxless._internal.patching import replaced
-from coxless._internal.pytorch.loaders import attribute_of
+from coxless._internal.pytorch.loaders import attribute_of, batches_given
 from coxless.savepoints._internal.introspection.wrappers import counting_wrapper
 from coxless.savepoints.rank.extensions import extended
 from coxless.savepoints.rank.extensions.callers import Callers
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loops.bars import show_skipped
 from coxless.savepoints.rank.loops.feeds import Feed
 from coxless.savepoints.rank.loops.loops import Loop, Loops
 from coxless.savepoints.rank.loops.position import RANGE, Replay
 
-OTHER_THREAD = (
-    "A tracked loader is read by another thread, so its place after a fault is not that of the training. Give "
-    "coxless.track() the object that starts the thread, or use the DataLoader's own workers to load ahead."
+_THREAD_ADVICE = "Give coxless.track() the object that starts the thread, or use the DataLoader's own workers."
+_READ_ELSEWHERE = f"A tracked loader is read by another thread, so its passes have no savepoints. {_THREAD_ADVICE}"
+OTHER_THREAD = Inexact(
+    f"A tracked loader is read by another thread, so a fault would lose the training's place in it. {_THREAD_ADVICE}"
 )
-_CYCLES = (
+_CYCLES = Inexact(
     "The iterator at %s begins a tracked loader anew and then works on its batch, which cannot resume in later epochs. "
     "Return that batch at once, or use a generator: `while True: yield from loader`."
 )
@@ -53,6 +56,10 @@ class Link:
         self._enumerates: dict[str, bool] = {}
         self.skipped_passes, self.is_cycling = 0, False
         """See `Pass._after_skipped_passes`."""
+        self.untracked = weakref.WeakKeyDictionary[Any, tuple[int, int]]()
+        """Iterators that do not resume: their batches at the last boundary, and at how many that had grown."""
+        self.in_other_threads = weakref.WeakSet[Any]()
+        """Those among them that are over a tracked loader."""
 
     def get(self) -> Loops | None:
         """None after the training, and in another thread or a loader's worker."""
@@ -62,6 +69,13 @@ class Link:
     def is_open(self) -> bool:
         """Whether the training lasts, and this is its process."""
         return self._loops is not None and self._owner[0] == os.getpid()
+
+    def is_read_elsewhere(self, iterator: object, warn: Callable[..., None]) -> None:
+        """Note that another thread reads a tracked loader. That is harmless if no boundary lies within the pass."""
+        warn(_READ_ELSEWHERE)
+        if batches_given(iterator) is not None and iterator not in self.in_other_threads:
+            self.in_other_threads.add(iterator)
+            self.untracked[iterator] = 0, 0
 
     def loses_count(self, iterator: object, where: str) -> bool:
         """Whether an `enumerate` around the iterator would count from 0 after a resume. Each line is searched once."""
@@ -247,7 +261,7 @@ class Pass:
     def __next__(self) -> Any:
         if (loops := self._link.get()) is None:
             if self._link.is_open:
-                self._warn(OTHER_THREAD)
+                self._link.is_read_elsewhere(self, self._warn)
             return self._feed.next(self._opened)
         if self._loop is not None and self._loop in loops.stack:
             self._feed.counts = self._counts

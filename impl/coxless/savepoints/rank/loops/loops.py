@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
+from coxless.savepoints._internal.pytorch.module_use import FirstUse
 from coxless.savepoints.rank.engine import SlotEngine
 from coxless.savepoints.rank.extensions.variables import Variables
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loops.engine import Tree, moment_of, opening_of
 from coxless.savepoints.rank.loops.feeds import Feed, Opened
 from coxless.savepoints.rank.loops.position import RANGE, Address, Body, Replay, replay_of, with_parts, without_parts
@@ -24,6 +26,11 @@ if TYPE_CHECKING:  # only explicit state loads them
 
 _OPENINGS = 4
 """So many iterations of a range copy their small state in case a loop within needs it. Later ones do once one has."""
+LATER_WEIGHTS = Inexact(
+    "The script uses, copies or saves its model before a tracked loop, at the start of an epoch or after another loop. "
+    "A resume runs that code again on later weights, so its results can differ. Move it before the first loop, or to "
+    "the end of an iteration over state.range(). Or make the inner loop a plain one, which takes no savepoints."
+)
 
 
 @dataclass(eq=False)
@@ -77,6 +84,7 @@ class Loops:
         """Whether the script marks the boundaries of a library's loop, in place of loops of its own."""
         self.before_savepoint: Callable[[], None] = lambda: None
         self.at_resume_point: Callable[[], None] = lambda: None
+        self._first_use = FirstUse(engine.modules, self._model_is_used)
 
     @property
     def replays(self) -> bool:
@@ -99,6 +107,11 @@ class Loops:
         """Whether an optimizer has stepped in it, in this start or before."""
         return self._steps > loop.steps_at_start
 
+    def _model_is_used(self) -> None:
+        """Before the first loop that is completed, a resume still has the initial weights."""
+        loop = self.stack[-1] if self.stack else self._function
+        loop.body.uses_model = not self.replays and bool(self.stack or loop.body.completed)
+
     def can_begin(self, frame: FrameType) -> bool:
         """Whether a loop that begins in this frame can have savepoints.
 
@@ -117,6 +130,7 @@ class Loops:
         Raises:
             StateMismatchError: The loop was not there on the way to the savepoint.
         """
+        self._first_use.stop()
         outer, self.has_begun = self.stack[-1] if self.stack else self._function, True
         address = outer.body.begin(f"{kind} at {site_of(frame)}", kind)
         where = line_of(frame)
@@ -152,10 +166,12 @@ class Loops:
         warn = (lambda *words: loop.held_back.append(words)) if loop.is_pass else self.warn
         loop.carried = self.engine.carried(frame, (depth, f"{kind} {address[kind]}"), self.left_alone, warn)
         if loop.replay is Replay.SKIP:
-            self._skip(loop, outer, variables, body["generators"], quietly=goes_on)
+            self._skip(loop, outer, variables, body["generators"])
             return loop
         loop.watch = None if self.untracked is None else self.untracked.watch()
         self.stack.append(loop)
+        if loop.is_pass and loop.replay is None:  # it may be an evaluation
+            self._first_use.start()
         return loop
 
     def _load_entered(self, outer: Loop, rare: Tree, depth: int) -> None:
@@ -163,20 +179,13 @@ class Loops:
             entered = with_parts(rare[f"entered {depth}"], rare)
             outer.carried.load_state_dict(entered, only_carried=self.engine.resized)
 
-    def _skip(self, loop: Loop, outer: Loop, variables: Tree, generators: Tree, *, quietly: bool) -> None:
+    def _skip(self, loop: Loop, outer: Loop, variables: Tree, generators: Tree) -> None:
         assert loop.carried is not None
         loop.carried.load_state_dict(variables)
         loop.carried.close()
         self.engine.objects.aliases.end_loop()  # for the named lists, dicts and tensors that were just restored
         self.engine.objects.load_generators(generators)
         outer.body.complete(loop.address, variables, generators)
-        if not quietly:
-            self.warn(
-                "The loop at %s was completed before the fault, and is skipped. The code between it and the next "
-                "tracked loop runs again, on later weights: what it evaluates, copies or saves differs from the first "
-                "time. Move such code into the loop's last iteration.",
-                loop.where,
-            )
 
     def place_to_resume(self) -> int:
         """The number of the iteration at which the innermost loop resumes."""
@@ -210,6 +219,8 @@ class Loops:
         """The `next` of a range, before the iteration with this number, or `last`: at its end. A boundary if it can."""
         if self.stack[-1] is not loop:
             self._leave_inner(loop)
+        if self._first_use.thread:
+            self._first_use.stop()
         if self.replays:
             raise self.lost(f"an iteration of the loop at {loop.where} has ended without the loop within it")
         gradients = self.engine.gradients
@@ -230,16 +241,23 @@ class Loops:
         loop.body = Body(opening_of(moment) | {"variables": variables})
         if due:
             self.engine.take(moment, self._position(variables), None)
+        if loop.can_replay:
+            self._first_use.start()
 
     def _reached(self, *, last: bool = False) -> bool:
         """The innermost loop is at a boundary. Returns whether a savepoint is due."""
-        can_replay, iterations = True, []
+        can_replay, uses_model, iterations = True, self._function.body.uses_model, []
         for outer in self.stack[:-1]:
             outer.nests = True
             can_replay = can_replay and outer.can_replay
+            uses_model = uses_model or outer.body.uses_model
             iterations.append(outer.iterations)
+        if self._first_use.thread:
+            self._first_use.stop()
         if not can_replay:
             return False
+        if uses_model:
+            self.warn(LATER_WEIGHTS)
         self.before_savepoint()
         self.steps_at_savepoint = self.engine.gradients.steps
         return self.engine.reached([*iterations, self.stack[-1].iterations], last=last)
@@ -282,6 +300,7 @@ class Loops:
         if loop not in self.stack:
             return
         self._leave_inner(loop)
+        self._first_use.stop()
         self.stack.pop()
         outer = self.stack[-1] if self.stack else self._function
         if not self.replays and (self.has_trained(loop) or not loop.is_pass):
@@ -294,8 +313,12 @@ class Loops:
             for feed in self.engine.feeds.values():
                 feed.has_trained |= feed.kind in loop.address
             self.engine.loop_ended(outermost=not self.stack)
+        elif loop.body.uses_model:  # a resume repeats this pass
+            self._model_is_used()
         if loop.carried is not None:
             loop.carried.close()
+        if outer.can_replay and not outer.body.uses_model:
+            self._first_use.start()
 
     def _leave_inner(self, loop: Loop) -> None:
         while self.stack[-1] is not loop:  # the script has left them, and holds their iterators
@@ -318,6 +341,7 @@ class Loops:
 
     def close(self) -> None:
         """The training is over, so let go of the loops' objects."""
+        self._first_use.close()
         for loop in self.stack:
             if loop.carried is not None:
                 loop.carried.close()

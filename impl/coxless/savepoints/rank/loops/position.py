@@ -38,6 +38,8 @@ class Body:
     """The loops that need not run again, each with what it has left in the script's variables."""
     generators: dict[str, Any] | None = None
     """The generators at the end of the last completed loop."""
+    uses_model: bool = False
+    """Whether its own code has used the model, which a resume in a later loop would repeat. No savepoint has this."""
 
     def begin(self, site: str, kind: str) -> Address:
         """A loop begins."""

@@ -86,16 +86,17 @@ class State:
     def local(self, *names: str) -> None:
         """Declares variables that may begin anew after a fault, as in `state.local("t0", "self.meter")`.
 
-        With `--state explicit`, a loop may then read and change them although they are not tracked. So the training
-        must not depend on them. Call it before the loop. With inferred state it changes nothing.
+        A loop may then change them although they are not tracked, or cannot be saved. So the training must not depend
+        on them, unless each start makes them again. Call it before the loop. Inferred state still saves them if it can.
 
         Raises:
             TypeError: With explicit state, a name is no string.
             ValueError: With explicit state, a string is neither the name of a variable nor a dotted one.
         """
-        loops = None if self._link is None else self._link.get()
-        if loops is not None and loops.untracked is not None:
-            loops.untracked.variables.declare(names)
+        if (loops := None if self._link is None else self._link.get()) is not None:
+            if loops.untracked is not None:
+                loops.untracked.variables.declare(names)
+            loops.engine.local_names.update(map(str, names))
 
     def __getattr__(self, name: str) -> Any:
         if not hasattr(State, name):

@@ -38,6 +38,8 @@ class LoopStart(NamedTuple):
     """None for the loop of a framework."""
     constants: Callable[[], dict[str, str]] = dict
     """Gives the numbers that the loop can read, by name, as a message prints them."""
+    readable: Callable[[], dict[str, Any]] = dict
+    """Gives the variables and fields that the loop can read and does not assign, by name."""
 
 
 class Place(Protocol):

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from coxless._internal.pytorch.private import mark_stepped
 from coxless._internal.trees.generators import is_accelerator_gone, unsaved_devices
 from coxless.savepoints.rank.client.client import Client
-from coxless.savepoints.rank.loops.engine import OTHER_HOOKS
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.resizing.streams import Streams
 from coxless.savepoints.rank.state.ddp import Wrappers
@@ -15,6 +14,10 @@ from coxless.savepoints.rank.state.subclasses import put_together, taken_apart
 from coxless.savepoints.rank.state.tensors import Tensors
 from coxless.savepoints.rank.state.things import Things
 
+_OTHER_HOOKS = (
+    "the model has {} hooks, and had {}: what an earlier iteration has registered or removed is not restored. Register "
+    "a hook once where the model is built, and let it read a variable that the loop sets."
+)
 _NO_GPU = (
     "This rank used a GPU before and finds none now, so it trains on the CPU. If that is not intended, stop the job, "
     "and check nvidia-smi and CUDA_VISIBLE_DEVICES."
@@ -29,7 +32,7 @@ class ModelPart(Part):
     """The modules and optimizers, with their settings."""
 
     def __init__(self, things: Things, tensors: Tensors, settings: Settings, warn: Callable[..., None]) -> None:
-        self._things, self._tensors, self._settings, self._warn = things, tensors, settings, warn
+        self._things, self._tensors, self._settings = things, tensors, settings
         things.adapters.warn = warn
 
     def save(self, draft: Draft) -> None:
@@ -80,8 +83,7 @@ class ModelPart(Part):
                     f"{name} is not as saved, so a load_state_dict or a dataset has changed it{copies}."
                 )
         if (now := self._settings.hooks()) != (then := resume.own["hooks"]):
-            self._warn(OTHER_HOOKS, now, then)
-            resume.context.suspect(f"the model has {now} hooks, and had {then}. Register them where it is built.")
+            resume.context.lose(_OTHER_HOOKS.format(now, then))
 
 
 class ObjectsPart(Part):

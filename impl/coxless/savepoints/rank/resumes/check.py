@@ -7,6 +7,7 @@ A resume is compared with the first run in:
 
 - the data: each loader's dataset fingerprint, and the batches by which it comes to its position;
 - the set-up: samples of the tensors, arrays, long lists and label maps that the loop can reach;
+- the numbers that the script has computed on its way to each active loop;
 - the restored state: the attributes of tracked objects and, unless a whole step is repeated, each bit of the weights
   and the optimizers' state;
 - the first step: the first batches of each loader, the loop counters, the learning rates, and the norms of the
@@ -78,8 +79,6 @@ class Context:
     """What is known of a resume before its first step. Each text is empty if there is nothing to say."""
 
     resized: bool = False
-    suspicion: str = ""
-    """What is not restored. It is a difference unless the step shows that it does not matter."""
     unapplied: str = ""
     """The hyperparameters for which the script has other values than the training. That is a difference."""
     changes: list[Change] = field(default_factory=list)
@@ -104,6 +103,10 @@ class Context:
     """The data that the set-up has computed differently. That is one too: a single step reads only a part of it."""
     repeats_last_steps: bool = False
     """Whether the checkpoint has later weights, which the repeated steps are going to replace."""
+    skips_data: bool = False
+    """Whether a stream goes on near its place, as the user has allowed."""
+    is_rounded: bool = False
+    """Whether the set-up's data is equal only within rounding."""
     is_incomplete: bool = False
     """Whether a part of the check has failed with an error."""
     verified: list[str] = field(default_factory=list)
@@ -143,14 +146,17 @@ class Context:
         self.allows_other_data |= cursor.may_change
         if path := cursor.kept_iterators.lasting:
             self.lost = f"{name!r} {NOT_RESUMED % path}"
+        elif cursor.has_other_batches and not cursor.replays:
+            self.skips_data = True
+            self.amended.append(f"the place of {name!r} (coxless_replay = False)")
         elif cursor.has_other_batches:
-            self.suspect(f"{name!r} has given other batches on the way to its position. Seed its sampler and dataset.")
+            self.lose(f"{name!r} has given other batches on the way to its position. Seed its sampler and dataset.")
         elif not (self.resized or cursor.changes) and _LOADERS not in self.verified:
             self.verified.append(_LOADERS)
 
-    def suspect(self, sentence: str) -> None:
-        """Note something that is not restored. The first finding is told."""
-        self.suspicion = self.suspicion or sentence
+    def lose(self, sentence: str) -> None:
+        """Note something that is not restored, which may matter in any later step. The first finding is told."""
+        self.lost = self.lost or sentence
 
 
 @dataclass
@@ -192,7 +198,9 @@ class Check:
     def resumed(self, savepoint: int, context: Context) -> None:
         """All is restored and verified."""
         expected, context.repeats_last_steps = dict(context.recorded), self._client.repeats_steps
-        if context.is_edited:
+        if context.skips_data:
+            expected = {}
+        elif context.is_edited:
             expected = {
                 key: each for key, each in expected.items() if key.startswith(_BATCH) and not context.has_other_batches
             }
@@ -278,7 +286,7 @@ class Check:
             if any(then[key] != now[key] for key in then.keys() & {"draws", "draws on devices"})
             else _OF_GRADIENTS
         )
-        self._tell(Finding(result, f"{reason} Likely cause: {cause or comparison.context.suspicion or other}"))
+        self._tell(Finding(result, f"{reason} Likely cause: {cause or other}"))
 
     def _conclude(self) -> None:
         if (comparison := self._comparison) is not None and not comparison.expected:
@@ -304,8 +312,6 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
         return Finding(
             Result.UNCHECKED, f"the ranks divide the batches anew; {_listed(context.verified + rates)} are as before"
         )
-    if context.suspicion and results.get(_WEIGHTS) is not Result.EXACT:  # rounding could hide its effect
-        return Finding(Result.DIFFERS, context.suspicion)
     agreeing = [key for key, each in results.items() if each is not Result.UNCHECKED]
     equal = [word for kind, word in _WORDS if any(key.startswith(kind) for key in agreeing)]
     clauses = [f"its first step has the same {_listed(equal)} as before"] if equal else []
@@ -318,7 +324,8 @@ def verdict(results: Mapping[str, Result], context: Context, *, is_new_launch: b
             Result.UNCHECKED, "; ".join(["a part of the check has failed, as a warning above says", *clauses])
         )
     if any(key.startswith((_UPDATE, _WEIGHTS)) for key in agreeing):
-        return Finding(Result.CLOSE if Result.CLOSE in results.values() else Result.EXACT, ", and ".join(clauses))
+        is_close = context.is_rounded or Result.CLOSE in results.values()
+        return Finding(Result.CLOSE if is_close else Result.EXACT, ", and ".join(clauses))
     # Only an update could tell whether the other numbers of a restart matter. Those of a new launch are edits.
     is_open = not clauses or context.repeats_last_steps or (context.changed and not is_new_launch)
     reason = "; ".join(filter(None, (", and ".join(clauses), NO_UPDATE)))

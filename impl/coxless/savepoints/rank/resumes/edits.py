@@ -10,14 +10,17 @@ docs/checkpoints.md has the common edits. These are the finer rules:
 - Of a tracked object, edited numbers apply. Strings, and numbers within the dictionaries of its `state_dict`, are
   reported and stay as saved. Its tensors stay without a report.
 - Edited items of a list that the loop changes apply if it has up to 64 items, and the loop has changed none of them.
+  An edit of a longer list, or of a dictionary of more than 256 entries, is reported.
 - A variable, an attribute of a layer or a non-persistent buffer applies, unless the loop assigns it. A persistent
   buffer stays as saved. One of up to 64 numbers is reported, and takes `--reset`.
 - `torch.compile` and `checkpoint_wrapper` around a block can be added and removed.
 - If a saved variable was renamed, the log reports the lost value, and how to keep or drop it.
+- A reported edit that does not apply ends the job, unless it is one of a string, which may name the run.
 - A restart within one launch applies no edit. A `?` in the table marks a value that the checkpoint has not recorded.
 """
 
 import math
+import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -38,6 +41,7 @@ from coxless.runtime import config
 from coxless.savepoints._internal.clocks import clock_of
 from coxless.savepoints._internal.plain import OPAQUE, plain
 from coxless.savepoints.rank.extensions.layer import Layer
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loops.engine import Moment, Tree
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 from coxless.savepoints.rank.resizing.old_ranks import moments
@@ -52,6 +56,10 @@ _HEADING = "The set-up builds other values than before the savepoint:"
 _NOT_APPLIED = (
     "Where a value is not applied, the saved one stays, %s. To change it, launch once with --reset and its name, "
     "assign it within the training loop, or begin with an empty checkpoint folder."
+)
+_IGNORED = Inexact(
+    "The edited script gives another value to %s, and the training would go on with the saved one. Undo the edit, or "
+    "take the new value with --reset %s."
 )
 _NOTHING_RESET = (
     "--reset %s changes nothing: no tracked value of that name differs from the script's. Write a named value as "
@@ -324,6 +332,9 @@ class Edits(Part):
         if rows and not self._client.rank:
             advice = [_NOT_APPLIED % self._why(resume)] * any(not each.applies for each in rows)
             self._warn("%s", "\n".join([_HEADING, *(f"  {printable(each)}" for each in table(rows)), *advice]))
+            ignored = list(filter(_is_an_ignored_edit, rows))
+            if ignored and self._applies and (resume.context.is_script_edited or self._client.is_explicit):
+                self._warn(_IGNORED, printable(listed(ignored)), printable(shlex.quote(ignored[0].name.strip("`"))))
         if self._is_edit and self._client.is_explicit and not self._client.rank:
             changed = {each.strip("`") for each in (*resume.context.amendments, *resume.context.unplaced)}
             for name in sorted(set(config.Settings().reset()) - changed):
@@ -342,6 +353,11 @@ def _observed(then: Tree, now: Tree, restored: Tree) -> list[Change]:
     overwritten = {name: each for name, each in restored.items() if now.get(name) != each}
     changes = compare(then, then | overwritten, dict(sorted(now.items())))
     return [each._replace(applies=name not in overwritten) for name, each in changes.items()]
+
+
+def _is_an_ignored_edit(change: Change) -> bool:
+    """A string may name the run, and an older checkpoint may not know what the set-up had built."""
+    return not change.applies and change.was is not UNKNOWN and str not in (type(change.was), type(change.now))
 
 
 def _is_number(value: object) -> bool:

@@ -209,9 +209,20 @@ def compared(then: Entry, now: Entry, *, resized: bool = False) -> Finding:
                 Result.DIFFERS, f"{name} is {value} at the update, and was {then['counters'][name]}.", _OF_A_NUMBER
             )
     for name, value in now["settings"].items():
-        if then["settings"].get(name, value) != value:
+        if then["settings"].get(name, value) != value and not _is_adapted(name, then, now):
             return Finding(Result.DIFFERS, f"`{name}` is {value}, and was {then['settings'][name]}.", _OF_A_SETTING)
     return Finding(Result.UNCHECKED) if resized else _sums_of("gradients", then, now)
+
+
+def _is_adapted(name: str, then: Entry, now: Entry) -> bool:
+    """Whether a setting is equal within the noise of the gradients, from which Prodigy and others compute theirs."""
+    tolerance = max(then["tolerance"], now["tolerance"])
+    if name.endswith(".lr") or tolerance < _NONDETERMINISTIC or then["gradients"] == now["gradients"]:
+        return False
+    try:
+        return math.isclose(float(then["settings"][name]), float(now["settings"][name]), rel_tol=tolerance)
+    except ValueError:  # a tuple or a flag
+        return False
 
 
 def _batches(then: Entry, now: Entry) -> Finding:

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from coxless.savepoints._internal.introspection.libraries import Without
 from coxless.savepoints.adapters.adapter import Adapter, adapter_for
+from coxless.savepoints.rank.inexact import Inexact
 
 _LONG = 200
 """Boundaries without a savepoint, after which the user is told."""
@@ -15,7 +16,7 @@ _PUT_OFF = (
     "`%s` has allowed no savepoint for %d iterations, and a fault would repeat them all. Let an iteration of the "
     "tracked loop end with an update, before more gradients are accumulated."
 )
-_UNTRACKED = (
+_UNTRACKED = Inexact(
     "The loop uses `%s`, a %s that is not tracked. A resume may fail, or lose its state: name it in coxless.track(), "
     "even if it is not trained."
 )

@@ -26,17 +26,18 @@ from coxless._internal.trees.in_place import overwrite
 from coxless._internal.trees.mapping import ATOMS, mapped
 from coxless._internal.trees.pieces import same_trees
 from coxless.savepoints.rank.extensions.variables import Variables
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.state.views import by_path, restore_views, shared_storages
 
 _TRACK, _SET_UP, _VARIABLE = "track", "set-up", "variable"
 _MUTABLE = (list, dict, Tensor)
 _POSITION = re.compile(r"\[\d+ of \d+\]")
-_OTHER_COUNT = (
+_OTHER_COUNT = Inexact(
     "The code before the loop has added another number of lists, dicts or tensors to `state.%s` than in the start "
     "that saved it. It has its saved items, and a variable for an added one is now a separate copy. Add the same "
     "number in each start, or keep them in a dict."
 )
-_TWO_OBJECTS = (
+_TWO_OBJECTS = Inexact(
     "The script has two variables for `state.%s`: the one that it gave to track(), and one that it read from the "
     "state before the loop. After this resume the second is a separate copy. Use only one of them."
 )

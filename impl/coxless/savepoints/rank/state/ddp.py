@@ -40,7 +40,7 @@ class Wrappers:
             if (numbers := [order[id(module)] for module in each.modules() if id(module) in order])
         }
         self._found = [found[key] for key in sorted(places, key=places.__getitem__)]  # the same order on all ranks
-        self.replicas = Replicas(self._found, warn)
+        self.replicas = Replicas(self._found)
         states = [state for each in self._found for _, state in communication_hooks_of(each)]
         for number, state in enumerate(states):
             if not isinstance(state, dist.ProcessGroup | None) and not any(state is each for each in things.given):

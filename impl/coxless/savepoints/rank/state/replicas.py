@@ -1,7 +1,7 @@
 """Which parameters DistributedDataParallel has to keep equal on all its ranks."""
 
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 import torch.distributed as dist
 from torch import Tensor
@@ -10,7 +10,6 @@ from torch.optim import Optimizer
 
 from coxless._internal.pytorch.c10d import has_run_forward
 from coxless._internal.pytorch.private import allows_uneven_inputs, communication_hooks_of
-from coxless.runtime.config import Settings
 from coxless.savepoints.rank.client.writer import Replicated
 from coxless.savepoints.rank.state.parameters import parameters_of
 
@@ -25,9 +24,8 @@ _AVERAGING = {
 class Replicas:
     """Follows the script's DDPs, without keeping them alive."""
 
-    def __init__(self, wrappers: Sequence[DistributedDataParallel], warn: Callable[..., None]) -> None:
+    def __init__(self, wrappers: Sequence[DistributedDataParallel]) -> None:
         """wrappers: in the same order on all ranks."""
-        self._warn = warn
         self._wrappers = list(map(weakref.ref, wrappers))
         self._ranks = [sorted(dist.get_process_group_ranks(each.process_group)) for each in wrappers]
         self._unrelated: set[tuple[int, int]] = set()
@@ -44,11 +42,6 @@ class Replicas:
                 self._unrelated.add(pair)
             else:
                 self.local.add(number)
-                if Settings().exact() and self._ranks[number][1:] and dist.get_rank() == self._ranks[number][0]:
-                    self._warn(
-                        "--exact no longer compares the parameters of a DDP between its ranks, since its last forward "
-                        "pass before an update ran under no_sync() or no_grad(), as in local SGD."
-                    )
 
     def replicated(self) -> Iterator[Replicated]:
         """Each DDP of several ranks. One whose replicas may differ on purpose has no parameters."""

@@ -10,8 +10,9 @@ from coxless._internal.pytorch.dtensors import local
 from coxless._internal.trees.bits import storage_of
 from coxless._internal.trees.in_place import overwrite
 from coxless._internal.trees.mapping import mapped_with_paths
+from coxless.savepoints.rank.inexact import Inexact
 
-_NO_VIEW = (
+_NO_VIEW = Inexact(
     "`state.%s` was a view of another tensor, which has another layout now. After this resume it is a separate copy. "
     "Make the view again after the resume, or name a clone."
 )

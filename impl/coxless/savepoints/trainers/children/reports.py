@@ -8,7 +8,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -23,6 +23,7 @@ ADDRESS = "COXLESS_CHILD_REPORTS"
 _TIMEOUT = 5.0
 _LONGEST = 1 << 14
 _LATE = b"late"
+_STOPS = "The job ends for that reason. To let the child train all the same, add --allow-inexact."
 
 
 def report(warning: str = "") -> bool:
@@ -41,17 +42,17 @@ def report(warning: str = "") -> bool:
 
 
 @contextmanager
-def watched_children(instead: str = "") -> Iterator[dict[str, str]]:
+def watched_children(instead: str = "", stop: Callable[[], None] | None = None) -> Iterator[dict[str, str]]:
     """Receive reports within the block. Yields the environment variables for the ranks.
 
-    instead: what to print in place of a reported warning.
+    instead: what to print in place of a reported warning. stop: ends the job after a warning.
     """
     name = f"coxless-children-{os.urandom(12).hex()}"
     search = [str(Path(__file__).with_name("startup")), path_variable("PYTHONPATH", os.environ)]
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"\0{name}")
         listener.listen()
-        thread = threading.Thread(target=_serve, args=(listener, instead), name="coxless-children", daemon=True)
+        thread = threading.Thread(target=_serve, args=(listener, instead, stop), name="coxless-children", daemon=True)
         thread.start()
         try:
             yield {ADDRESS: name, "PYTHONPATH": os.pathsep.join(filter(None, search))}
@@ -60,7 +61,7 @@ def watched_children(instead: str = "") -> Iterator[dict[str, str]]:
             thread.join(_TIMEOUT)
 
 
-def _serve(listener: socket.socket, instead: str) -> None:
+def _serve(listener: socket.socket, instead: str, stop: Callable[[], None] | None) -> None:
     is_first = True
     with suppress(OSError):  # the listener is shut down
         while True:
@@ -73,4 +74,7 @@ def _serve(listener: socket.socket, instead: str) -> None:
                     connection.sendall(_LATE)
                 elif warning:
                     logger.warning("%s", printable(instead or warning, lines=True))
+                    if stop is not None:
+                        logger.error(_STOPS)
+                        stop()
                 is_first = False

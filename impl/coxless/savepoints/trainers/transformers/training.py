@@ -11,6 +11,7 @@ from transformers import trainer as stock_module
 from transformers.trainer_utils import has_length
 
 from coxless._internal.patching import replaced, wrapped
+from coxless.savepoints.rank.inexact import Inexact
 from coxless.savepoints.rank.loading.anatomy import is_loader
 from coxless.savepoints.rank.loops.feeds import Feed
 from coxless.savepoints.rank.marked import MarkedLoop
@@ -26,6 +27,10 @@ Call = Callable[..., Any]
 _OWN_LOOP = (
     "%s has a training loop of its own, which cannot be resumed: let it call that of transformers.Trainer, or write "
     "the loop with coxless.track"
+)
+_OTHER_MEMBERS = Inexact(
+    "The Trainer has got another optimizer or other callbacks during the training. A fault undoes that, so results "
+    "can differ. Give it all of them before train(), and switch them on and off by attributes."
 )
 _NO_LOADER = (
     "get_train_dataloader() returns a %s, in which no resume could find its place. Return "
@@ -229,10 +234,7 @@ class Training:
     def _position(self) -> Any:
         trainer, progress = self._trainer, self._progress
         if self._members != (trainer.optimizer, list(callbacks_of(trainer))):
-            self._session.warn(
-                "The Trainer has got another optimizer or other callbacks during the training. A fault undoes that, so "
-                "results can differ. Give it all of them before train(), and switch them on and off by attributes."
-            )
+            self._session.warn(_OTHER_MEMBERS)
         if self._loss is not None:
             progress.loss = self._loss.item()
         if isinstance(progress.grad_norm, Tensor):

@@ -466,8 +466,9 @@ def test_what_cannot_be_carried_is_named_once_with_the_way_out(tmp_path):
     with open(tmp_path / "a", "w") as log, open(tmp_path / "b", "a") as appended:
         main(entry, log, appended)
         assert main(Entry(failed(lambda entry: main(entry, log, appended), 3).savepoint), log, appended) == 4
-    first, second = entry.warnings
-    assert "cannot carry `log` (an open file), `numbers` (an iterator)." in first
+    written, first, second = entry.warnings
+    assert "cannot carry `log` (a file that it only writes" in written and "results can differ" not in written
+    assert "cannot carry `numbers` (an iterator)." in first
     assert "cannot carry `function` (a function)." in second
     assert "coxless.track()" in first and "test_carried.py:" in first
 

@@ -40,6 +40,7 @@ def test_a_tensor_is_copied_only_if_its_changes_may_have_to_be_taken_back(resume
     assert (copies.count, table[0]) == (copied, 1 - copied)
 
 
+@pytest.mark.usefixtures("inexact")
 def test_an_output_that_a_cuda_graph_has_overwritten_is_named_and_fails_no_savepoint(warned):  # noqa: F811
     def overwrite(tensor):
         torch._C._set_throw_on_mutable_data_ptr(tensor)  # what a build without CUDA has for that

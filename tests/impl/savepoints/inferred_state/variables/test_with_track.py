@@ -49,6 +49,7 @@ def script(track, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_fault_in_each_step_and_after_each_epoch_changes_no_result(caplog):
     expected = script(untracked, calm)
     with caplog.at_level(logging.WARNING):
@@ -109,6 +110,7 @@ def test_attributes_that_the_loop_assigns_to_layers_and_datasets_are_carried(cap
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_function_that_the_loop_assigns_to_a_dataset_is_named_in_a_warning(caplog):
     disturbed(new_transform)
     assert "`loader.dataset.cache` (a function)" in caplog.text and "`model.activation` (a function)" in caplog.text
@@ -186,6 +188,7 @@ def changed_beside_workers(track, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_what_differs_between_a_dataset_and_the_copies_of_its_workers_is_named(caplog):
     disturbed(changed_beside_workers)
     assert "workers change `dataset.calls`" in caplog.text and "has changed `dataset`, which" in caplog.text
@@ -231,6 +234,7 @@ def test_a_ddp_that_the_loop_has_made_comes_back_around_the_tracked_parameters(c
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_another_wrapper_is_not_taken_for_a_copy_but_named_in_a_warning(caplog):
     disturbed(other_wrapper)
     assert "`model` (a new Sequential around parameters from before the loop)" in caplog.text
@@ -260,8 +264,9 @@ def hook_that_reads_a_variable(track, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_hook_that_is_lost_gets_a_warning_whose_advice_works(caplog):
     assert disturbed(hook_that_reads_a_variable) == hook_that_reads_a_variable(untracked, calm)
     assert "a fault at" in caplog.text and "hooks" not in caplog.text
     disturbed(hook_in_the_loop)
-    assert "The model has 0 hooks, and had 1 before the fault" in caplog.text
+    assert "the model has 0 hooks, and had 1" in caplog.text

@@ -101,13 +101,14 @@ def test_a_shared_tensor_that_differs_fails_the_round_and_is_shared_no_more(cloc
         }
 
 
-def test_with_exact_a_copy_counts_only_after_its_replicas_have_been_compared(clock, driver, ask, events, comparison):
+def test_by_default_a_copy_counts_only_after_its_replicas_have_been_compared(clock, driver, ask, events, comparison):
     comparison.groups.return_value, comparison.compare.return_value = {"model": (6, 7)}, "no answer"
+    driver.job = driver.job._replace(settings=Settings({"COXLESS_EXACT": "0"}))
     for machines, compared in ((2, False), (1, True)):
         driver.state = training(0, machines)
         ask(0, written())
         assert comparison.compare.called == compared and not events.pop().failure
-    driver.job = driver.job._replace(settings=Settings({"COXLESS_EXACT": "1"}))
+    driver.job = driver.job._replace(settings=Settings({}))
     for last in (False, True):
         driver.state = training().with_facts(last=last)
         ask(0, written())

@@ -98,8 +98,8 @@ def test_with_default_flags_all_machines_name_a_rank_that_hangs(machines):  # no
 
 @pytest.mark.long_after_first
 @pytest.mark.parametrize(("drift", "sick", "kept"), [("13:weight", 2, 12), ("6:bias", 0, 4)])
-def test_exact_stops_at_a_drift_and_keeps_the_savepoint_before(drift, sick, kept, machines):  # noqa: F811
-    flags = f"--nnodes 3 --exact --savepoint-every 4 --checkpoint {machines.folder / 'saved'}"
+def test_a_job_stops_at_a_drift_and_keeps_the_savepoint_before(drift, sick, kept, machines):  # noqa: F811
+    flags = f"--nnodes 3 --savepoint-every 4 --checkpoint {machines.folder / 'saved'}"
     launchers = list(map(machines.job("sick.py", flags, DRIFT=drift, SICK=str(sick), STEPS="14"), range(3)))
     assert [(each.wait(), each.told("replicas_differ", "suspect")) for each in launchers] == [(1, [sick])] * 3
     assert max(machines.folder.glob("saved/savepoint-*")).name == f"savepoint-{kept:09}"
@@ -107,8 +107,9 @@ def test_exact_stops_at_a_drift_and_keeps_the_savepoint_before(drift, sick, kept
 
 
 @long
-def test_without_exact_the_job_trains_on_and_says_it_again_at_its_end(machines):  # noqa: F811
-    start = machines.job("sick.py", "--nnodes 2 --nproc-per-node 2 --savepoint-every 4", DRIFT="6:bias", SICK="3")
+def test_with_allow_inexact_the_job_trains_on_and_says_it_again_at_its_end(machines):  # noqa: F811
+    flags = "--nnodes 2 --nproc-per-node 2 --savepoint-every 4 --allow-inexact"
+    start = machines.job("sick.py", flags, DRIFT="6:bias", SICK="3")
     launchers = start(0), start(1)
     assert [(each.kind, each.ranks) for each in status_with(machines.store, "differ at").causes][-1] == ("drift", (3,))
     machines.finish(*launchers)
@@ -118,22 +119,21 @@ def test_without_exact_the_job_trains_on_and_says_it_again_at_its_end(machines):
 
 
 @long
-def test_exact_stops_at_a_drift_of_a_compiled_model_on_one_machine(tmp_path):
-    job = Job("sick.py", 3, tmp_path, every=4, COXLESS_EXACT=1, LAYOUT="compiled", DRIFT=6, STEPS=14).run()
+def test_a_job_stops_at_a_drift_of_a_compiled_model_on_one_machine(tmp_path):
+    job = Job("sick.py", 3, tmp_path, every=4, LAYOUT="compiled", DRIFT=6, STEPS=14).run()
     assert (job.code, job.told("replicas_differ", "suspect", "position")) == (1, [(1, 8)])
     assert job.told("savepoint_committed", "position") == [4]
 
 
 @long
-def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_works(tmp_path, caplog):
+def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_works(tmp_path, caplog, monkeypatch):
     def launch(**fault):
         saved = tmp_path / "saved"
-        return Job("sick.py", 2, tmp_path, every=1, checkpoint=saved, COXLESS_EXACT=1, STEPS=7, **fault).run()
+        return Job("sick.py", 2, tmp_path, every=1, checkpoint=saved, STEPS=7, **fault).run()
 
     assert launch(DRIFT=4).code == 1
-    assert launch().code == 1 and "delete the files */fingerprints.* in its checkpoint" in caplog.text
-    for file in max(tmp_path.glob("saved/savepoint-*")).glob("*/fingerprints.*"):
-        file.unlink()
+    assert launch().code == 1 and "accept it with --allow-inexact" in caplog.text
+    monkeypatch.setenv("COXLESS_EXACT", "0")
     job = launch()
     assert (job.code, job.told("savepoint_committed", "position")[-1]) == (0, 7)
 
@@ -141,15 +141,12 @@ def test_a_job_that_has_drifted_in_the_fingerprinted_step_names_a_way_out_that_w
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("layout", ["local", "islands", "bypassed", "fsdp"])
 def test_replicas_that_differ_on_purpose_raise_no_alarm(layout, tmp_path):
-    job = Job(
-        "sick.py", 4 if layout == "islands" else 2, tmp_path, every=1, COXLESS_EXACT=1, LAYOUT=layout, STEPS=7
-    ).run()
+    job = Job("sick.py", 4 if layout == "islands" else 2, tmp_path, every=1, LAYOUT=layout, STEPS=7).run()
     assert (job.code, job.told("replicas_differ", "suspect"), "different" in job.errors) == (0, [], False)
     assert job.told("savepoint_committed", "position")[-1] == 7
-    assert ("no longer compares" in job.errors) == (layout == "local")
 
 
 @long
 def test_local_sgd_raises_no_alarm_if_it_resumes_at_a_synchronized_step(tmp_path):
-    job = Job("sick.py", 2, tmp_path, every=1, COXLESS_EXACT=1, LAYOUT="local", KILL_AT=4, STEPS=7).run()
+    job = Job("sick.py", 2, tmp_path, every=1, LAYOUT="local", KILL_AT=4, STEPS=7).run()
     assert (job.code, job.told("savepoint_resumed", "position"), job.told("replicas_differ", "suspect")) == (0, [3], [])

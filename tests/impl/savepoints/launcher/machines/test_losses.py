@@ -35,15 +35,15 @@ def test_a_replacement_resumes_from_the_mirror_bit_for_bit(machines, layout, eac
 
 
 @pytest.mark.long
-def test_a_replacement_checks_its_resume_against_the_mirror_and_exact_ends_all_machines(machines):
-    start = machines.job("folds.py", "--nnodes 2 --savepoint-every 3 --exact", FAULTS="linger:1:10,lose:1:11")
+def test_a_replacement_checks_its_resume_against_the_mirror_and_a_difference_ends_all_machines(machines):
+    start = machines.job("folds.py", "--nnodes 2 --savepoint-every 3", FAULTS="linger:1:10,lose:1:11")
     gone, survivor = start(1), start(0)
     assert gone.wait() == -signal.SIGKILL
     replacement = start(1, REVERSED="1")
     assert (replacement.wait(), survivor.wait()) == (1, 1)
     reasons = replacement.told("resume_differs", "reason") + survivor.told("resume_differs", "reason")
     assert "batch 1 of 'loader' has other contents" in reasons[0]
-    assert "--exact forbids that" in survivor.output and survivor.rescued
+    assert "is not exact" in survivor.output and survivor.rescued
 
 
 @long

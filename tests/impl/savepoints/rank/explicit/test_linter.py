@@ -68,6 +68,7 @@ def careless(track, fault):
     return outcome(model, epoch=epoch)
 
 
+@pytest.mark.usefixtures("inexact")
 def test_each_untracked_variable_is_named_with_its_line_and_no_other(lint):
     expected = {
         "count": "add `state = coxless.track(..., count_=0)`, and write `state.count_` in its place",

@@ -105,6 +105,7 @@ def changed_clamp(track, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_what_follows_the_update_shows_in_the_weights(verdicts):
     disturbed(changed_clamp, savepoint_every=3)
     assert re.search(r"the weights from '0\.weight' on have .* `limit` \(was 0\.3, is 0\.31\)", verdicts[0])
@@ -123,6 +124,7 @@ def by_hand(track, fault, drift):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_without_an_optimizer_the_weights_are_compared(verdicts):
     for drift in (0.0, 0.25):
         disturbed(by_hand, drift, savepoint_every=3)
@@ -155,6 +157,15 @@ def reshuffled_stream(track, fault):
             update(model, optimizer, batch)
 
 
+def redrawn_batch(track, fault):
+    model, optimizer, _ = parts()
+    loader = DataLoader(Unseeded(), 4)
+    for _ in track(model, optimizer, loader).range(1):
+        for batch in loader:
+            fault()
+            update(model, optimizer, batch)
+
+
 def shifted_number(track, fault):
     model, optimizer, loader = parts(4)
     start = entry()
@@ -169,14 +180,16 @@ def shifted_number(track, fault):
 @pytest.mark.parametrize(
     ("script", "told"),
     [
-        (lost_hook, r"the gradients from '0\.weight' on have norm .* Likely cause: the model has 0 hooks, and had 1"),
+        (lost_hook, r"the model has 0 hooks, and had 1"),
         (lost_hook_of_the_optimizer, r"the model has 0 hooks, and had 1"),
         (changed_config, r"the gradients from .* other values for `config\['weight'\]` \(was 1, is 1\.001\)"),
         (changed_rate, r"`optimizer\.param_groups\[0\]\.lr` is 0\.1, and was 0\.2\. .*`warm_up` \(was 10, is 20\)"),
-        (reshuffled_stream, r"batch 2 of 'loader' has other contents in \[0\]\. Likely cause: the data, its order"),
+        (reshuffled_stream, r"'loader' has given other batches on the way to its position"),
+        (redrawn_batch, r"batch 0 of 'loader' has other contents in \[0\]\. Likely cause: the data, its order"),
         (shifted_number, r"the loop variable `number` is 4 at the update, and was 3\. Likely cause"),
     ],
 )
+@pytest.mark.usefixtures("inexact")
 def test_a_difference_is_named_at_once_and_again_at_the_end(verdicts, caplog, script, told):
     disturbed(script)
     assert len(verdicts) == 1 and re.search(told, verdicts[0])
@@ -204,17 +217,10 @@ def test_the_epoch_of_a_sampler_is_not_taken_for_a_number_of_the_set_up(caplog):
 
 
 @pytest.mark.slow
-def test_with_exact_a_difference_ends_the_job_and_the_savepoint_before_it_is_saved(monkeypatch, tmp_path):
-    monkeypatch.setenv("COXLESS_EXACT", "1")
+def test_a_difference_ends_the_job_and_the_savepoint_before_it_is_saved(tmp_path):
     with pytest.raises(CoxlessError, match="the resume at step 7 is not exact"):
         disturbed(lost_hook, checkpoint=tmp_path)
     assert max(tmp_path.glob("savepoint-*")).name == "savepoint-000000007"
-
-
-@pytest.mark.long
-def test_with_exact_a_sound_script_runs_to_its_end(monkeypatch):
-    monkeypatch.setenv("COXLESS_EXACT", "1")
-    assert disturbed(sound, "after") == sound(untracked, calm, "after")
 
 
 @pytest.mark.slow
@@ -297,12 +303,14 @@ def with_labels(track, fault, epochs, names):
 @pytest.mark.slow
 @pytest.mark.parametrize("epochs", [1, 2])
 @pytest.mark.parametrize(("names", "told"), [("ab", "^exact$"), ("ba", "another order, for `.*labels")])
+@pytest.mark.usefixtures("inexact")
 def test_a_resume_after_the_last_loop_compares_what_the_set_up_has_computed(verdicts, tmp_path, epochs, names, told):
     disturbed(with_labels, 1, "ab", checkpoint=tmp_path)
     disturbed(with_labels, epochs, names, checkpoint=tmp_path)
     assert len(verdicts) == 1 and re.search(told, verdicts[0])
 
 
+@pytest.mark.usefixtures("inexact")
 def test_a_load_state_dict_that_drops_the_moments_is_found_without_a_repeated_step(verdicts, tmp_path):
     class Forgetful(torch.optim.Adam):
         def state_dict(self):
@@ -349,6 +357,7 @@ def test_the_split_of_an_arrow_dataset_is_compared():
 @pytest.mark.parametrize(
     ("loses", "told"), [(False, "close"), (True, "`exp_avg` of 'optimizer' has the norm 0 before")]
 )
+@pytest.mark.usefixtures("inexact")
 def test_with_nondeterministic_kernels_lost_moments_differ_and_noise_does_not(verdicts, monkeypatch, loses, told):
     def script(track, fault):
         (model, optimizer, loader), is_restarted = parts(), bool(entry())
@@ -367,12 +376,10 @@ def test_with_nondeterministic_kernels_lost_moments_differ_and_noise_does_not(ve
     assert len(verdicts) == 1 and verdicts[0].startswith(told)
 
 
-def test_gradients_within_rounding_clear_no_suspicion_and_other_numbers_of_a_restart_leave_the_verdict_open():
+def test_other_numbers_of_a_restart_leave_the_verdict_open():
     def result(results, is_new_launch=False, **found):
         return verdict(results, Context(verified=["weights"], **found), is_new_launch=is_new_launch).result
 
-    assert result({"update of a": Result.CLOSE}, suspicion="a hook") is Result.DIFFERS
-    assert result({"update of a": Result.EXACT, "weights": Result.EXACT}, suspicion="a hook") is Result.EXACT
     assert [result({}, each, changed="`scale`") for each in (False, True)] == [Result.UNCHECKED, Result.EXACT]
 
 

@@ -62,6 +62,7 @@ def script_of(set_up, step, name):
 @pytest.mark.slow
 @pytest.mark.long_after_first
 @pytest.mark.parametrize("name", COUNTERS)
+@pytest.mark.usefixtures("inexact")
 def test_renamed_state_is_a_difference_that_names_it_once(launch, verdicts, name):
     for steps, spelling in enumerate(("old", "new", "new"), 2):
         launch(script_of(*COUNTERS[name], spelling), steps=steps)

@@ -162,6 +162,7 @@ class Stopper(Keeper):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_each_kind_of_setting_takes_the_edit_and_each_kind_of_state_stays(launch, warned):
     def script(track, fault, number):
         model, stopper = nn.Linear(1, 1), Stopper(number)
@@ -185,6 +186,7 @@ def test_each_kind_of_setting_takes_the_edit_and_each_kind_of_state_stays(launch
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_string_or_a_short_buffer_is_named_and_applies_with_reset(launch, warned, monkeypatch):
     def script(track, fault, steps, weight, **attributes):
         loss, stopper = nn.CrossEntropyLoss(torch.tensor([1.0, weight])), Stopper(0)

@@ -15,7 +15,7 @@ pytestmark = real_jobs
 @pytest.mark.long
 @pytest.mark.parametrize("form", ["", "skips"])
 def test_folds_end_as_without_faults_and_no_finished_one_trains_again(tmp_path, form):
-    job = Job("folds.py", 2, tmp_path, every=2, FORM=form, FAULTS="kill:0:11,kill:1:21", COXLESS_EXACT=1).run()
+    job = Job("folds.py", 2, tmp_path, every=2, FORM=form, FAULTS="kill:0:11,kill:1:21").run()
     assert (job.code, job.results) == (0, unmodified("folds.py", 2)), job.errors
     assert [step for step in range(24) if job.steps().count(step) > 1 and step != 21] == [10, 11, 20]
     assert job.told("resume_checked", "position", "result") == [(10, "exact"), (20, "exact")]
@@ -32,7 +32,7 @@ def test_two_phases_with_one_wrapper_end_with_the_same_bits(tmp_path):
 def test_folds_resume_from_a_checkpoint_with_another_number_of_ranks(tmp_path):
     options = {"every": 2, "checkpoint": tmp_path / "checkpoints"}
     assert Job("folds.py", 2, tmp_path, restarts=0, FAULTS="kill:0:13", **options).run().code == 1
-    job = Job("folds.py", 3, tmp_path, FAULTS=",kill:2:19", COXLESS_EXACT=1, **options).run()
+    job = Job("folds.py", 3, tmp_path, FAULTS=",kill:2:19", **options).run()
     assert job.code == 0 and min(job.steps()) == 12, job.errors
     found, expected = (ast.literal_eval(each[2 % len(each)][7:]) for each in (job.results, unmodified("folds.py", 2)))
     assert found[0] == expected[0] and found == pytest.approx(expected, rel=1e-4)

@@ -103,7 +103,6 @@ def test_the_first_repeated_step_is_compared_with_its_first_run(tmp_path, monkey
     assert f"{_RESUME} is exact" in caplog.text
 
     weights = (path := tmp_path / "savepoint-000000007/model.pt").read_bytes()
-    monkeypatch.setenv("COXLESS_EXACT", "1")
     with pytest.raises(CoxlessError, match="the resume at step 4 is not exact"):
         launched(tmp_path, limit=7, scale=3)
     assert f"{_RESUME} differs from the first run" in caplog.text

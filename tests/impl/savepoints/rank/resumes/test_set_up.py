@@ -52,6 +52,7 @@ def test_hyperparameters_that_the_user_changes_apply_from_the_checkpoint_on(tmp_
     assert len(warned()) == 1
 
 
+@pytest.mark.usefixtures("inexact")
 def test_a_restart_keeps_the_hyperparameters_of_the_first_start_and_says_so(warned, verdicts):
     def script(track, fault):
         return scheduled(track, lambda step: step == 3 and fault(), 6, 0.125 / (1 + next(_visits("entries"))), 0.0)
@@ -142,6 +143,7 @@ def test_each_optimizer_follows_its_own_schedule_although_all_have_saved_the_sam
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_values_that_both_the_user_and_the_loop_change_are_named_with_the_way_to_apply_them(tmp_path, warned):
     def script(track, fault, rate, factor):
         state = track(noise=rate)

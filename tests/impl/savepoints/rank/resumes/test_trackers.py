@@ -55,6 +55,16 @@ def start(monkeypatch):
     return start
 
 
+def test_folds_whose_runs_have_one_name_keep_their_ids_if_the_finished_ones_are_skipped(start, monkeypatch):
+    def ids(folds):
+        init = start("job")
+        return [init(name="sweep")["id"] for _fold in folds]
+
+    monkeypatch.setenv("COXLESS_USES_SAVEPOINTS", "1")
+    first = ids([0, 1, 2])
+    assert len(set(first)) == 3 and ids([2]) == first[2:]
+
+
 def test_each_run_keeps_its_id_also_if_a_named_one_is_skipped(start):
     init = start("job")
     first = [init(name=name)["id"] for name in ("fold 0", "fold 1", None, None)]

@@ -242,6 +242,7 @@ def test_what_a_skipped_loop_has_added_is_not_taken_for_a_list_of_the_code_behin
 
 @both_modes
 @pytest.mark.parametrize("index", [0, 1])
+@pytest.mark.usefixtures("inexact")
 def test_a_set_up_that_adds_fewer_lists_writes_into_no_other_and_says_so(index, mode, monkeypatch, warned):
     def script(track, fault):
         state = track(rows=[])
@@ -306,6 +307,7 @@ def test_a_stop_flag_that_a_signal_handler_sets_in_a_named_value_does_not_stop_t
     assert disturbed(script, 3, checkpoint=tmp_path) == ([False, True, False], {"stop": False})
 
 
+@pytest.mark.usefixtures("inexact")
 def test_a_view_whose_base_has_another_layout_in_the_next_launch_is_reported(tmp_path, warned):
     def script(track, fault, steps, stride):
         state = track(total=torch.zeros(4)[::stride][:2], first=None)
@@ -319,6 +321,7 @@ def test_a_view_whose_base_has_another_layout_in_the_next_launch_is_reported(tmp
     assert any("`state.first` was a view of another tensor" in each for each in warned())
 
 
+@pytest.mark.usefixtures("inexact")
 def test_two_variables_that_cannot_be_one_object_again_are_reported(warned):
     def script(track, fault):
         given = []
@@ -337,6 +340,7 @@ def test_two_variables_that_cannot_be_one_object_again_are_reported(warned):
 def test_a_replaced_tensor_is_released_at_the_next_savepoint(mode, monkeypatch):
     def script(track, fault):
         state, freed = track(last=None), []
+        state.local("freed")
         for _ in state.range(4):
             state.last = torch.zeros(2)
             freed.append(weakref.ref(state.last))

@@ -97,6 +97,7 @@ def test_a_loop_that_could_not_resume_is_refused_without_a_fault(loop, words):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_each_thing_that_the_script_has_forgotten_is_told_once(warned, monkeypatch):
     monkeypatch.setattr(hooks, "LONG", 3)
 
@@ -119,6 +120,7 @@ def test_each_thing_that_the_script_has_forgotten_is_told_once(warned, monkeypat
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
     def script(track, fault):
         model, optimizer, loader = parts()
@@ -131,7 +133,7 @@ def test_an_evaluation_that_runs_again_on_later_weights_is_told(warned):
         return outcome(model)
 
     assert disturbed(script) == script(untracked, calm)
-    assert ["uses, copies or saves its model before the loop" in each for each in warned()] == [True]
+    assert ["uses, copies or saves its model before a tracked loop" in each for each in warned()] == [True]
 
 
 def with_a_teacher(track, fault, *, copies_first=False):

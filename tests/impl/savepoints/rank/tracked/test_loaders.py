@@ -194,6 +194,7 @@ def test_a_prefetcher_of_the_script_is_tracked_as_it_is(kind, options, warned):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("inexact")
 def test_a_thread_that_draws_outside_of_its_loader_is_reported(warned):
     class Drawing(Threaded):
         def fill(self, into):

@@ -48,7 +48,6 @@ def broken(*_, **__):
 )
 def test_a_broken_observer_is_named_and_its_resume_is_not_called_exact(names, monkeypatch, warned, caplog):
     verdicts = []
-    monkeypatch.setenv("COXLESS_EXACT", "1")
     monkeypatch.setattr(observers, "_logged", set())
     monkeypatch.setattr(events, "listeners", [lambda _, facts: verdicts.append(facts.get("result"))])
     for name in names:

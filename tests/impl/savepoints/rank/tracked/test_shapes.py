@@ -6,7 +6,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from tests.impl.savepoints.rank.tracked import shapes
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, fail_once, untracked
 
-WARNED = {shapes.phases_that_unfreeze: "was completed before the fault", shapes.loader_behind_islice: "The loop at"}
+WARNED = {shapes.loader_behind_islice: "The loop at"}
 QUICK = (shapes.accumulation_across_epochs, shapes.iterator_drained_by_next, shapes.averages_and_clamping)
 
 

@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
+from coxless.errors import CoxlessError
 from tests.impl.savepoints.rank.tracked.kit import calm, disturbed, fail_once, outcome, parts, untracked, update
 
 
@@ -147,11 +148,10 @@ def test_what_load_state_dict_does_not_use_is_carried(kind, warned, caplog):
 
 
 @pytest.mark.slow
-def test_what_load_state_dict_uses_and_does_not_restore_is_named(warned):
-    disturbed(script, Resetting, fault=lambda *place: place == (1, 1) and fail_once())
-    assert [each.partition(" is not what")[0] for each in warned()] == [
-        "After load_state_dict, `helper.count`, `helper.seen`"
-    ]
+def test_what_load_state_dict_uses_and_does_not_restore_is_named(caplog):
+    with pytest.raises(CoxlessError, match="is not exact"):
+        disturbed(script, Resetting, fault=lambda *place: place == (1, 1) and fail_once())
+    assert "load_state_dict has not restored `helper.count`, `helper.seen`." in caplog.text
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, StackDataset, Subset, TensorDataset, random_split
 
-from coxless._internal.state.dataset_fingerprint import dataset_fingerprint
+from coxless._internal.state.dataset_fingerprint import dataset_fingerprint, differ
 
 
 class Own(Dataset):
@@ -21,6 +21,16 @@ class Own(Dataset):
 
     def __getitem__(self, number):
         pytest.fail("a sample was loaded")  # no Exception, so nothing swallows it
+
+
+class Caching(Own):
+    def __getitem__(self, number):
+        self.counts[number] += 1
+        return self.load(number)
+
+    def load(self, number):
+        self.data[number] = "text"
+        self.images[number].copy_(X[number])
 
 
 def seeded(seed):
@@ -66,6 +76,12 @@ DIFFERENT = {
     "file list": lambda rank: Own(image_paths=list(map(Path, files(rank)))),
     "file array": lambda rank: Own(files=numpy.array(files(rank))),
     "ImageFolder": lambda rank: Own(samples=[(name, 0) for name in files(rank)]),
+    "payload": lambda rank: Own(payload=TensorDataset(X[order(rank)])),
+    "template": lambda rank: Own(template_files=files(rank)),
+    "any tensor": lambda rank: Own(x=X[order(rank)]),
+    "texts": lambda rank: Own(prompts=[f"say {number} twice" for number in order(rank).tolist()]),
+    "records": lambda rank: Own(rows=[{"label": number} for number in order(rank).tolist()]),
+    "beside a cache": lambda rank: Caching(images=X, labels=order(rank)),
     "cycle": cycle,
     "told": lambda rank: Own(coxless_fingerprint=f"v{rank}"),
 }
@@ -73,14 +89,11 @@ SAME = {
     "folder": lambda rank: Own(files=files(0, f"/scratch/{rank}/{{}}.png")),
     "rank in the names": lambda rank: Own(files=files(0, f"/data/{rank}-{{}}-{rank}.png")),
     "type of the indices": lambda rank: Subset(Own(), order(0).tolist() if rank else order(0)),
-    "generator, device, handle": lambda rank: Own(rng=random.Random(), device=f"cuda:{rank}", fds=[rank] * 60),
-    "caches": lambda rank: Own(
-        data=[f"text {n}" if rank else None for n in range(60)],
-        images=X * rank,
-        cached_files=files(rank),
-        cache=TensorDataset(X * rank),
+    "generator, device, handle": lambda rank: Own(rng=random.Random(), device=f"cuda:{rank}", fds=[rank] * 3),
+    "caches and counters": lambda rank: Caching(
+        data=[f"text {n}" if rank else None for n in range(60)], images=X * rank, counts=order(rank), calls=rank
     ),
-    "counters": lambda rank: Own(calls=rank, counts=order(rank), asked=order(rank).tolist()),
+    "declared": lambda rank: Own(cache=TensorDataset(X * rank), asked=order(rank), not_carried=("cache", "asked")),
     "noise of its own": lambda rank: Own(noise=TensorDataset(order(rank, 7))),
     "rounding": lambda rank: TensorDataset(X / 3 if rank else X * (1 / 3), (X.double() if rank else X).softmax(1)),
     "layout": lambda rank: TensorDataset(X.T.contiguous().T if rank else X),
@@ -92,7 +105,14 @@ SAME = {
 @pytest.mark.parametrize("kind", DIFFERENT)
 def test_other_samples_or_another_order_give_another_fingerprint(kind):
     first, again, other = (dataset_fingerprint(DIFFERENT[kind](rank)) for rank in (0, 0, 1))
-    assert first == again != other
+    assert first == again and differ(first, other)
+
+
+def test_a_fingerprint_that_release_0_8_0_has_stored_fits_the_same_dataset_and_no_other():
+    stored = "b7059c4f"
+    assert not differ(stored, dataset_fingerprint(Own(files=files(0), payload=X)))
+    assert not differ("", dataset_fingerprint(Own(payload=X)))
+    assert differ(stored, dataset_fingerprint(Own(files=files(1), payload=X)))
 
 
 @pytest.mark.parametrize("kind", SAME)

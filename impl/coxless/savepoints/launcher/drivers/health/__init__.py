@@ -1,4 +1,4 @@
-"""Detects a rank that hangs, is slow, or whose DDP replica has diverged. It only reports, except under `--exact`.
+"""Detects a rank that hangs, is slow, or whose DDP replica has diverged. Only a diverged replica ends the job.
 
 stalls.py       which rank the others wait for when the job stands still
 stragglers.py   which rank they wait for in each step
@@ -22,6 +22,6 @@ events and its flight recorder (`TORCH_NCCL_ENABLE_TIMING=1`, and a `TORCH_NCCL_
 Drift is found by checksums of each DDP's trainable parameters. Replicas may differ on purpose, so a DDP is exempt if
 its last forward pass before an update ran under `no_sync()` or `no_grad()`, if it is never called, under `join()` or
 Lightning's manual optimization, and with a communication hook other than torch's all-reduce, compression and PowerSGD.
-With `--exact` the savepoint that differs is dropped, so one rank waits at each savepoint until all machines have
-copied.
+The savepoint that differs is dropped, so one rank waits at each savepoint until all machines have copied. With
+`--allow-inexact` none waits, and drift is only reported.
 """
