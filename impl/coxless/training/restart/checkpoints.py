@@ -262,8 +262,9 @@ class Checkpoints(CheckpointFolder):
         content = {"trains": trains, **state, "non_finite": [*own]}
         if self._job is not None:  # a rescued file has to stand alone
             content = self._bases.taken_out(content, self._shard[1] or 1)
+        self._bases.confirm(content)  # since the commit may replace a file of this step
         self._commit(content, own)
-        self._bases.confirm(content)
+        self._bases.confirm(content)  # since the clean-up deletes earlier ones
         try:
             self._clean_up(position, own)
             if FROZEN in (names := listed(self.path)):

@@ -98,7 +98,8 @@ class Bases:
         """Delete the bases that are not `needed`, and that none of these checkpoint files needs."""
         unused = {name for name in self._names() if name not in needed}
         for path in checkpoints if unused else ():
-            saved = unless_damaged(partial(outline, path, quick=True))[0] or {}
+            if (saved := unless_damaged(partial(outline, path, quick=True))[0]) is None:
+                return  # it may be copied back whole, and need any
             unused.discard(saved.get(FROZEN, {}).get("file"))
         for name in unused:
             doing(f"deleting {name}", SLOW)

@@ -76,6 +76,16 @@ def test_a_damaged_base_stops_a_resume_and_the_next_write_does_not_rely_on_it(tm
     assert_has(tmp_path, 2)
 
 
+def test_no_base_is_pruned_while_a_checkpoint_cannot_tell_which_it_needs(tmp_path):
+    write(tmp_path, 1)
+    whole = (path := tmp_path / "position-000000001.pt").read_bytes()
+    path.write_bytes(whole[:100])
+    write(tmp_path, 2, base=BASE + 1)
+    path.write_bytes(whole)
+    (tmp_path / "position-000000002.pt").unlink()
+    assert_has(tmp_path, 1)
+
+
 def test_a_checkpoint_that_is_copied_without_its_base_names_it(tmp_path):
     write(tmp_path, 1)
     shutil.rmtree(tmp_path / "frozen")
