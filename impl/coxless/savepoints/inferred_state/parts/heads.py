@@ -88,7 +88,7 @@ class Heads(Part, HeadEdits):
         draft.own["heads"] = {"loops": loops, "hooked": dict(self._hooked)}
 
     def begin_head(self) -> None:
-        """A resume is about to run a head again."""
+        """Record the tracked values before a resume repeats a head."""
         if self._resume is not None:
             self._opening = read(self._scope.tracked())
             self._watching.enter_context(on_tensor_read(self._tensor_is_read))

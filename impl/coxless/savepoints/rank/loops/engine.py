@@ -10,7 +10,7 @@ Tree = dict[str, Any]
 
 
 class Moment(NamedTuple):
-    """The small state at one moment."""
+    """A copy of the hyperparameters, the small objects and the RNG states, as at the start of an iteration."""
 
     settings: Tree
     objects: Tree
@@ -20,12 +20,12 @@ class Moment(NamedTuple):
 
 
 class HeadEdits:
-    """Finds the edits that act through the head of an iteration. The base finds none."""
+    """Finds edits of a *head*: the code from the start of an iteration to the loop within it. The base finds none."""
 
     has_used_later_weights = False
 
     def begin_head(self) -> None:
-        """A resume is about to run a head again."""
+        """Called before a resume repeats the code from the start of an iteration to the loop within it."""
 
     def hook(self, *, is_faithful: bool) -> AbstractContextManager[None]:
         """Return the context for a framework's hook, which is a head too."""
@@ -42,7 +42,7 @@ def own_pass(loop: tuple[Feed, Opened] | None, feed: Feed) -> Opened | None:
 
 
 def opening_of(moment: Moment) -> Tree:
-    """A moment as a tree."""
+    """Return the small state of a `Moment` as the tree that a savepoint stores."""
     return {"settings": moment.settings, "objects": moment.objects, "generators": moment.generators}
 
 
