@@ -63,7 +63,7 @@ def goodput(new: Path | None = None) -> dict[str, Any]:
 
 
 def readme(results: Mapping[str, Any]) -> str:
-    """The README, with the table of this goodput between its markers."""
+    """The README, with the figures of this goodput between its markers."""
     before, _, rest = README.read_text(encoding="utf-8").partition(BEGIN)
     if END not in rest:
         raise ValueError(f"{README} lacks the markers {BEGIN.strip()} and {END}")

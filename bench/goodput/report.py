@@ -14,8 +14,16 @@ Cell = Mapping[str, Any]
 
 NO_KILL, EACH_MINUTE = "no kill", "a kill each minute"
 PEERS = ("torchft", "async_save", "dlrover")
+_IN_THE_HEADLINE = {
+    DATA_PARALLEL: "`DataParallel`",
+    DEFAULT: "savepoints",
+    "torchft": "tuned torchft",
+    "torchft_standby": "tuned torchft and our warm restarts",
+    "async_save": "torchrun and `async_save`",
+    "dlrover": "DLRover",
+}
 FEWEST_KILLS = 20
-"""What the README's table needs."""
+"""What the README's figures need."""
 FEWEST_MINUTES = 2
 """The kills that a row with a kill each minute needs for an interval. With fewer it is left out."""
 
@@ -187,27 +195,35 @@ def markdown(results: Mapping[str, Any]) -> str:
 
 
 def headline(results: Mapping[str, Any], page: str) -> str:
-    """The stress as the README's table, with a link to the method. Raises ValueError if the cells do not support it."""
+    """The README's paragraph on the stress, with a link to its table. Raises ValueError if the cells do not support it.
+
+    Of coxless it has only the systems with default flags.
+    """
     cells = {cell["system"]: cell for cell in measured(results, STRESS)}
-    keys = [DEFAULT, *PEERS]
-    if missing := [key for key in keys if key not in cells]:
+    if missing := [key for key in (DEFAULT, *PEERS) if key not in cells]:
         wanted = " ".join(f"--system {key}" for key in missing)
         raise ValueError(f"a system is missing, or has failed: run python -m bench.goodput --setting stress {wanted}")
-    first_way = DATA_PARALLEL if DATA_PARALLEL in cells else "data_parallel"
-    shown = [cells[key] for key in (first_way, DEFAULT, "torchft_standby", *PEERS) if key in cells]
-    if (kills := min(cell["kills"] for cell in shown)) < FEWEST_KILLS:
+    shown = {key: cells[key] for key in _IN_THE_HEADLINE if key in cells}
+    if (kills := min(cell["kills"] for cell in shown.values())) < FEWEST_KILLS:
         raise ValueError(f"the stress has {kills} kills, and its intervals need {FEWEST_KILLS}")
-    first, ranks = shown[0], shown[0]["work"]["ranks"]
-    command = f" Savepoints run as `coxless run --ranks {ranks} {SYSTEMS[DEFAULT].flags}`."
-    cores = " and ".join(sorted({cell["machine"].partition(" (")[0] for cell in shown}))
+    *others, last = (f"{_rounded(cell)} with {_IN_THE_HEADLINE[key]}" for key, cell in shown.items())
+    first = shown[DEFAULT]
     text = (
-        f"[Goodput]({page}) is the training that a job gets done, as a share of the undisturbed script's. Here one of "
-        f"{ranks} ranks is killed about every {first['gap']:.0f} s, {kills} times ({first['title']} of state, on "
-        f"{cores} without a GPU).{command} Brackets hold 95 % intervals."
+        f"If one of {first['work']['ranks']} ranks is killed every {first['gap']:.0f} s ({first['title']} of state, "
+        f"unlimited restarts), a job keeps this share of its undisturbed training, its [goodput]({page}): "
+        f"{', '.join(others)}, and {last}."
     )
-    if not all(cell.get("logs_loss") for cell in shown):
+    if DATA_PARALLEL not in shown:
+        text += " `DataParallel` has not been measured with default flags."
+    if not all(cell.get("logs_loss") for cell in shown.values()):
         text += " The loops logged no mean loss."
-    return _joined([text, comparison(shown, measured(results, LARGE_STRESS))])
+    return _joined([text])
+
+
+def _rounded(cell: Cell) -> str:
+    if is_late(cell):
+        return "no figure (not back between two kills)"
+    return f"{100 * cell['with_kills'][0]:.0f} %" + " (disturbed run)" * bool(cell["disturbed"])
 
 
 def _figures(cell: Cell) -> tuple[str, str]:

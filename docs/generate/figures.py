@@ -92,8 +92,8 @@ def gpu() -> str:
         [column(steps, title)[at] for at in alone] for title in ("coxless / plain", "torchft / plain", "plain, ms")
     )
     text = (
-        f"On [one H200](bench/README.md#on-a-gpu), a step of {_range(plain, 0)} ms takes {_range(ours, 2)} times as "
-        f"long with `DataParallel` as in plain torch, and {_range(peer, 2)} times with torchft 0.2.0. On NCCL, the "
+        f"On [one H200](bench/README.md#on-a-gpu), one rank's step of {_range(plain, 0)} ms takes {_range(ours, 2)} "
+        f"times as long with `DataParallel` as in plain torch, and {_range(peer, 2)} times with torchft. On NCCL, the "
         f"survivors of a kill pause for {max(column(_read('gpu-kill.md'), 'coxless, s')):.1f} s. A checkpoint of "
         f"{column(checkpoint, 'state')[0]:.0f} GB pauses the training for {max(column(checkpoint, 'pause')):.2f} s."
     )

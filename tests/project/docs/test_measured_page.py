@@ -52,7 +52,7 @@ def test_a_new_stress_needs_each_peer_and_leaves_the_other_settings_under_their_
     _, new, old = (RESULTS / "goodput.md").read_text().split("Measured on ", 2)
     assert new.startswith("2099-01-01 with") and "--standby" not in new and "no kill" not in new
     assert "no kill" in old and "1 GiB, a kill each" in old and "108 MiB, a kill each" not in old and "2099" not in old
-    assert "| savepoints, default flags" in README.read_text()
+    assert "% with savepoints" in " ".join(README.read_text().split())
 
 
 def test_a_result_is_published_only_with_its_provenance(tmp_path, monkeypatch):

@@ -6,7 +6,7 @@ import math
 import pytest
 from bench.goodput.analysis import checkpoint_cost, complaints, measure, milestones, recovery, summarize, timeline
 from bench.goodput.estimates import Estimate, mean, rate, ratio, student
-from bench.goodput.report import PEERS, headline, markdown
+from bench.goodput.report import PEERS, comparison, headline, markdown
 from bench.goodput.schedule import aim, best_interval, draw, regular
 from bench.publish import goodput, lacks
 
@@ -179,23 +179,29 @@ def test_a_system_that_is_mostly_late_gets_only_the_time_of_its_restart():
 
 
 def test_the_headline_shows_the_default_flags_beside_each_peer_and_needs_enough_kills():
-    run = results(default=stalled(10, 10), track=stalled(1, 1), **dict.fromkeys(PEERS, stalled(2, 2)))
+    def told(run, **changes):
+        return " ".join(headline({"cells": [cell | {"kills": 20} | changes for cell in run["cells"]]}, "").split())
+
+    peers = dict.fromkeys(PEERS, stalled(2, 2))
+    run = results(default=stalled(10, 10), track=stalled(1, 1), data_parallel=stalled(1, 1), **peers)
     with pytest.raises(ValueError, match="has 2 kills"):
         headline(run, "")
-    text = headline({"cells": [cell | {"kills": 20} for cell in run["cells"]]}, "")
-    assert "| savepoints, default flags | 75 (75 to 75) | 10.0 (10.0 to 10.0) |" in text  # 30 steps in 40 s
-    assert text.count("| 94 (94 to 94) |") == 3 and "--standby" not in text
-    late = headline({"cells": [cell | {"kills": 20, "overdue": 11, "back_seconds": 13} for cell in run["cells"]]}, "")
-    assert "| DLRover | not back between two kills | a restart takes 13.0 |" in late
+    assert ": 75 % with savepoints" in told(run)  # 30 steps in 40 s
+    assert told(run).count("94 % with") == 3 and "97 %" not in told(run) and "has not been measured" in told(run)
+    assert "(not back between two kills) with DLRover" in told(run, overdue=11, back_seconds=13)
+    both = told(results(default=stalled(10, 10), data_parallel_default=stalled(1, 1), **peers))
+    assert ": 97 % with `DataParallel`, 75 % with savepoints" in both and "has not been measured" not in both
 
 
-def test_the_headline_has_a_column_for_the_systems_that_ran_with_a_large_state():
+def test_the_comparison_has_a_column_for_the_systems_that_ran_with_a_large_state():
     small = results(default=stalled(10, 10), **dict.fromkeys(PEERS, stalled(2, 2)))["cells"]
     large = results(default=stalled(30, 30) | {"setting": "stress-1g", "title": "DDP, 1 GiB"})["cells"]
-    text = headline({"cells": [cell | {"kills": 20} for cell in small] + large}, "")
+    text = comparison(small, large)
     assert "| goodput, % (DDP, 1 GiB, 2 kills 30 s apart) |" in text
     assert "| 75 (75 to 75) | 10.0 (10.0 to 10.0) | 50 (50 to 50) |" in text  # 30 steps in 60 s
     assert text.count("| 2.0 (2.0 to 2.0) | - |") == 3
+    late = comparison([cell | {"overdue": 2, "back_seconds": 13} for cell in small], [])
+    assert "| DLRover | not back between two kills | a restart takes 13.0 |" in late
 
 
 def test_the_loss_per_failure_is_compared_with_the_peer_that_loses_least():
