@@ -53,7 +53,7 @@ WRITERS: dict[str, Callable[..., str]] = {
 
 def pages() -> list[Path]:
     """The pages that have a generated part."""
-    candidates = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+    candidates = [ROOT / "README.md", ROOT / "bench/README.md", *sorted(ROOT.glob("docs/**/*.md"))]
     return [page for page in candidates if "<!-- generated" in page.read_text(encoding="utf-8")]
 
 

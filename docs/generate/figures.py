@@ -15,14 +15,14 @@ _RESULTS = Path(__file__).resolve().parents[2] / RESULTS
 _KILL = "the survivors' pause, frozen, tiny, by its sockets"
 """The row of recovery.md that has no launcher, and the default timeouts."""
 _SAMPLES = {
-    "random_mutants": ("launcher and checkpoints", "the tests", 90),
-    "random_mutants-core": ("protocol and runtime", "the tests", 95),
-    "random_mutants-training": ("`training/` and `hosts/`", "the tests", 95),
-    "random_mutants-training-hypothesis": ("`training/` and `hosts/`", "the generated loops alone", 70),
-    "random_mutants-crew-hypothesis": ("the runtime's core", "the replay alone", 70),
-    "random_mutants-protocol-hypothesis": ("protocol", "the replay alone", 90),
+    "random_mutants": ("launcher and checkpoints", "the tests"),
+    "random_mutants-core": ("protocol and runtime", "the tests"),
+    "random_mutants-training": ("`training/` and `hosts/`", "the tests"),
+    "random_mutants-training-hypothesis": ("`training/` and `hosts/`", "the generated loops alone"),
+    "random_mutants-crew-hypothesis": ("the runtime's core", "the replay alone"),
+    "random_mutants-protocol-hypothesis": ("protocol", "the replay alone"),
 }
-"""The result of a mutation sample -> the code that is mutated, what judges it, and the target in percent."""
+"""The result of a mutation sample -> the code that is mutated, and what judges it."""
 
 
 def _read(name: str) -> str:
@@ -141,12 +141,11 @@ def goodput() -> str:
 
 
 def mutation() -> str:
-    """The table of mutation scores in docs/guarantees.md, each beside its target."""
-    rows = ["| mutated code | judged by | caught, % (95 % interval) | target, % |", "|---|---|---|---|"]
-    for name, (code, judge, target) in _SAMPLES.items():
+    """The table of mutation scores in bench/README.md, each with a link to its result."""
+    rows = ["| mutated code | judged by | caught, % (95 % interval) |", "|---|---|---|"]
+    for name, (code, judge) in _SAMPLES.items():
         found = re.search(r"([\d.]+) %\*\* \(95 % Wilson interval: (\d+ to \d+) %\)", _read(f"{name}.md"))
         if found is None:
             raise ValueError(f"{name}.md has no score")
-        outcome = "met" if float(found[1]) >= target else "**missed**"
-        rows.append(f"| {code} | {judge} | {found[1]} ({found[2]}) | {target}, {outcome} |")
+        rows.append(f"| [{code}](results/{name}.md) | {judge} | {found[1]} ({found[2]}) |")
     return "\n".join(rows)

@@ -1,4 +1,4 @@
-"""T1 to T6 at the largest bounds that docs/guarantees.md names. This search is the campaign `models/bounds`."""
+"""T1 to T6 at the largest bounds that bench/README.md names. This search is the campaign `models/bounds`."""
 
 import pytest
 
