@@ -1,4 +1,4 @@
-"""The manifest of docs/clusters.md fits Kubernetes' schema, and its command places each pod."""
+"""examples/kubernetes.yaml fits Kubernetes' schema, and its command places each pod."""
 
 import pytest
 from click.testing import CliRunner
@@ -7,12 +7,12 @@ from coxless.cli import main, placement_options
 from coxless.launcher.node import Node
 from coxless.launcher.supervisor import Supervisor
 from coxless.protocol.variables import AUTH_TOKEN
-from tests.project.docs.test_code_blocks import blocks
+from tests.project.docs.test_code_blocks import ROOT
 
 schema = pytest.importorskip("kubernetes_validate", reason="kubernetes-validate is not installed")
 yaml = pytest.importorskip("yaml", reason="PyYAML is not installed")
 
-(MANIFEST,) = (block.code for block in blocks() if block.reason.endswith("cluster/test_kubernetes.py"))
+MANIFEST = (ROOT / "examples/kubernetes.yaml").read_text(encoding="utf-8")
 
 
 def validate(text: str) -> None:
