@@ -6,6 +6,10 @@ for each other only between iterations, a death costs only that rank's share of 
 state before the next round.
 
 With OUTER = {"lr": 1.0} this is local SGD: the new model is the mean of the copies. It needs the extra `demo`.
+
+A round can also be one step of `DataParallel`: train a local copy of the model, `register` its optimizer, and set each
+gradient to the shared weight minus the copy's. That is shorter, but the survivors repeat the round after a death, and a
+returning rank has another rank's moments.
 """
 
 import copy
