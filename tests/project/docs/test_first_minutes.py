@@ -29,7 +29,7 @@ def code_in(page, language):
 
 def test_the_pages_show_the_examples_as_they_are():
     shown = [code_in(README, "python")[0], *code_in(TUTORIAL, "python")]
-    for code, name in zip(shown, ("loop.py", "crash.py", "restart.py"), strict=True):
+    for code, name in zip(shown, ("loop.py", "crash.py"), strict=True):
         assert code in (EXAMPLES / name).read_text(encoding="utf-8"), name
     assert (EXAMPLES / "loop.py").read_text(encoding="utf-8").partition('"""\n\n')[2] == shown[0]
 

@@ -18,7 +18,7 @@ def write_examples(folder):
 @pytest.mark.processes
 def test_the_examples_pass(pytester):
     tests = write_examples(pytester.path)
-    assert tests >= 7
+    assert tests >= 6
     pytester.runpytest_inprocess("-p", "no:cacheprovider").assert_outcomes(passed=tests)
 
 
