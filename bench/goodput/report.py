@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from bench.goodput.analysis import MILESTONES
 from bench.goodput.estimates import Estimate, Interval, ratio
-from bench.goodput.settings import LARGE_STRESS, MINUTE, STRESS, STRESSES, settings
+from bench.goodput.settings import MINUTE, STRESS, STRESSES, settings
 from bench.goodput.systems import DATA_PARALLEL, DEFAULT, SYSTEMS
 
 Cell = Mapping[str, Any]
