@@ -7,7 +7,8 @@ A crew is a set of processes that agree on each iteration. The ranks of a host a
 that host. Local rank 0, the leader, is also a member of the crew of hosts, in which each host counts as one rank.
 `steps.py` says how the two crews advance together, `crew.py` carries that out, and `decision.py` encodes what the
 leader tells its host's other ranks. For a sharded model, `lane.py` presents the ranks with the same local rank as a
-crew. docs/training.md has the guarantees. `coxless status` shows hosts as ranks, and `stall_timeout` is not supported.
+crew. docs/guarantees.md has the guarantees. `coxless status` shows hosts as ranks, and `stall_timeout` is not
+supported.
 """
 
 from coxless.hosts.crew import CrewOfHosts

@@ -26,7 +26,7 @@ _NAN = (
 
 @observing("compare the datasets of the ranks")
 def compare_datasets(feeds: Iterable[Feed], warn: Callable[..., None]) -> None:
-    """One rank warns if the ranks divide different datasets. It is no collective, since some may have no batch."""
+    """Warn on one rank if the ranks divide different datasets. It is no collective, since some may have no batch."""
     if not dist.is_initialized() or (size := dist.get_world_size()) == 1:
         return
     for feed in feeds:

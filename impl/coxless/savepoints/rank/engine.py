@@ -145,7 +145,7 @@ class SlotEngine:
 
     @property
     def context(self) -> Context:
-        """Until the resume point: takes the edits and differences that a framework finds in its own state."""
+        """The findings of the resume so far. Up to the resume point, a framework adds its own edits and differences."""
         return self._resume.context if self._resume else Context()
 
     def _phase(self, call: Callable[[Part], None], *, observes: str = "") -> None:
@@ -256,7 +256,7 @@ class SlotEngine:
         return self._client.reached(stepped=stepped, wanted=wanted or final, unfit=unfit, final=final)
 
     def let_objects_run_the_loop(self) -> None:
-        """Such an object goes on from the state that `track` has given it, and has more that its `state_dict` omits."""
+        """Prepare for a loop that a tracked object runs: save all its attributes, and do not load equal state again."""
         self.objects.skips_equal = True
         self.layer.carry_whole(self._things.others.keys() - self.moment().large.keys())
 
@@ -282,12 +282,15 @@ class SlotEngine:
         self._apply_timeouts()
 
     def loop_ended(self, *, outermost: bool) -> None:
-        """A range, or a pass that has trained, is over. Ranks with uneven inputs count alike again from here."""
+        """Note the end of a range, or of a pass that has trained.
+
+        Ranks with uneven inputs count alike again from here.
+        """
         self._client.loop_ended(outermost=outermost)
         self.objects.aliases.end_loop()
 
     def check_end(self) -> None:
-        """The training has run to its end."""
+        """Give the last verdict and the warnings of a training that has run to its end."""
         self.check.training_ended()
         client = self._client
         if self._resumes_checkpoint and client.step <= self._first_step + 1 and not client.rank:

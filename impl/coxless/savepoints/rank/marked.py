@@ -23,7 +23,7 @@ POSITION = "marked"
 
 
 class MarkedLoop:
-    """One training. All ranks make the same calls."""
+    """The savepoints of a training whose loop a framework runs. All ranks make the same calls."""
 
     def __init__(
         self,
@@ -102,7 +102,7 @@ class MarkedLoop:
             _take(self.engine, position(), self._attributes, loop)  # `position` may refresh the roots
 
     def end(self) -> None:
-        """The training is over."""
+        """Remove the hook on the optimizers, since the training is over."""
         self._has_ended = True
         self._hook.remove()
         self.engine.loop_ended(outermost=True)

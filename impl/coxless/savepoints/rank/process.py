@@ -34,7 +34,7 @@ _LONGEST_MESSAGE = 300
 
 
 class Process:
-    """Its handlers stay until the process ends. In a fork they do nothing."""
+    """A rank's handlers for uncaught errors and for its exit. In a fork they do nothing."""
 
     def __init__(self, client: Client, check: Callable[[], None], save: Callable[[], None]) -> None:
         """check, save: are called at the script's end, `save` only without an error. A CoxlessError fails the start."""

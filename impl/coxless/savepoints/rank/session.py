@@ -124,7 +124,7 @@ class Session:
             self.warn(_NOT_PROTECTED, reason)
 
     def check_training(self) -> None:
-        """The present training has run to its end. Raises CoxlessError if that is a failure."""
+        """Raise CoxlessError if the present training, which has run to its end, counts as a failure."""
         for check in self.before_return:
             check()
 
@@ -135,7 +135,7 @@ class Session:
         self.at_end.close()
 
     def check_end(self) -> None:
-        """The script has run to its end. Raises CoxlessError if that is a failure."""
+        """Raise CoxlessError if the script, which has run to its end, counts as a failure."""
         self.check_training()
         if self.client.replays and not self.client.record.is_over:
             saved = Site.at(self.client.saved_trainings[-1]) if self.client.saved_trainings else "the training"
@@ -201,7 +201,7 @@ def attach(owner: str) -> Session | None:
 
 
 def current_session() -> Session | None:
-    """That of the script, once it has a training."""
+    """Return the script's session, once it has a training."""
     return _current[0] if _current else None
 
 

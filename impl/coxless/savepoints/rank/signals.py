@@ -93,7 +93,7 @@ os.register_at_fork(before=_forks.before, after_in_parent=_forks.unblock, after_
 
 
 class Signals:
-    """Its handlers stay until `close`. Outside of the main thread it installs none."""
+    """Wraps the script's signal handlers until `close`. Outside of the main thread it installs none."""
 
     def __init__(self, row: memoryview, left_alone: list[Any]) -> None:
         """row: the rank's numbers on the launcher's page. left_alone: the tracked objects."""
@@ -118,7 +118,7 @@ class Signals:
             signal.signal(signal.SIGTERM, self._end_worker)
 
     def wrap(self) -> None:
-        """Stand before the handlers that the script has installed since the last call."""
+        """Wrap the handlers that the script has installed since the last call."""
         for number in _REQUESTS if threading.current_thread() is threading.main_thread() else ():
             own = signal.getsignal(number)
             is_the_scripts = callable(own) and own is not signal.default_int_handler and not isinstance(own, _Handler)

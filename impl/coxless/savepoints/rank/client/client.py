@@ -60,7 +60,10 @@ def _connected(name: str) -> socket.socket:
 
 
 class Client:
-    """For one start. Its methods are the training thread's, and raise CoxlessError if the launcher is gone."""
+    """A rank's connection to its launcher.
+
+    Its methods are for the training thread, and raise CoxlessError if it breaks.
+    """
 
     def __init__(self, *, only_asks: bool = False) -> None:
         """Connect to the launcher. only_asks: it does not train.
@@ -147,14 +150,14 @@ class Client:
 
     @functools.cached_property
     def of_release(self) -> Any:
-        """The `coxless.savepoints.released.Released` in that folder, until the script trains; or None."""
+        """The checkpoint of an older release to resume, as a `released.Released`; None once the script trains."""
         if self.released is None:
             return None
         return import_module("coxless.savepoints.released").open_released(self.released, self.rank)
 
     @functools.cached_property
     def record(self) -> Record:
-        """That of the savepoint which this start resumes. Raises OSError if its machine is lost."""
+        """The metadata of the savepoint that this start resumes. Raises OSError if its machine is lost."""
         found = Record.of(self.latest) if self.latest else Record()
         return found._replace(name=found.name or self._welcome.launch)
 
@@ -165,16 +168,16 @@ class Client:
 
     @property
     def latest(self) -> Reader | None:
-        """This rank's slot of that savepoint, or that of an old rank in its place, until the script trains."""
+        """The slot from which this rank resumes, which may be another rank's; None once the script trains."""
         return self._latest[self.rank % len(self._latest)] if self._latest else None
 
     @property
     def saved_trainings(self) -> list[str]:
-        """The addresses of those that the savepoint to resume has, with its own last."""
+        """The addresses of the trainings in the savepoint to resume, the interrupted one last."""
         return [*self.record.earlier, self.record.training] if self._latest and self.record.training else []
 
     def discard(self) -> None:
-        """The script does not resume the savepoint."""
+        """Give up the savepoint to resume, so that the script begins anew."""
         self.resume, self._latest, self.replays, self.resumed_number = (), (), False, None
 
     def roll_back(self, argument: str) -> None:
@@ -214,13 +217,13 @@ class Client:
             self.earlier.keep(address, self.resume)
 
     def forget_training(self, address: str) -> None:
-        """No savepoint needs this one."""
+        """Leave the training at this address out of later savepoints."""
         self.earlier.drop(address)
         if self.training == address:
             self.training, self._prepared, self._prepare_at = None, False, self.step + _SETTLED
 
     def running(self) -> None:
-        """The script trains, from its start or from the savepoint, which it does not read any more."""
+        """Tell the launcher that the script trains, and release the savepoint that it has resumed."""
         if self.replays:
             self.resume = ()
         elif not self.is_running:
@@ -277,7 +280,7 @@ class Client:
         return not self._prepared and self.step >= self._prepare_at and not self.row[RELEASED]
 
     def loop_ended(self, *, outermost: bool) -> None:
-        """A tracked loop is over."""
+        """Move on to the next segment of ticks, since a tracked loop is over."""
         if self.replays:
             return
         self.tick = self.row[TICK] = (self.tick // SEGMENT + 1) * SEGMENT
@@ -306,7 +309,7 @@ class Client:
 
     @contextmanager
     def _untimed(self) -> Iterator[None]:
-        """Leave out of the pause what not each savepoint costs: the interval is a multiple of it."""
+        """Exclude one-time work from the measured pause, from which the interval of savepoints follows."""
         began = time.perf_counter()
         yield
         self._began += time.perf_counter() - began

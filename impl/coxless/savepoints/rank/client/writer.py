@@ -119,7 +119,7 @@ class Layout:
 
 
 def checksums(tensors: Mapping[str, Tensor]) -> dict[str, str]:
-    """A checksum of all bits of each, and of its layout. Those of one device are taken together."""
+    """Return a checksum of the bits and the layout of each tensor. Those of one device are taken together."""
     stored = [trees.described(name, each, PRIVATE, None) for name, each in tensors.items()]
     found = {each.name: trees.digest(tensors[each.name], each) for each in stored if each.device == "cpu"}
     for device in {each.device for each in stored} - {"cpu"}:
@@ -167,7 +167,7 @@ class Mapped:
                 self._page_lock = devices.lock(self.bytes, device)
 
     def rooms(self, tensors: list[Stored]) -> list[Tensor]:
-        """Where each tensor goes. The views of the last call are used again."""
+        """Return a view into the slot for each tensor. The views of the last call are used again."""
         with torch.inference_mode(False):
             last = self._rooms
             self._rooms = [

@@ -10,7 +10,7 @@ from coxless._internal.introspection.packages import is_reporter
 
 
 class Callers:
-    """Its methods are called from within `iter` or `next` of a tracked iterator."""
+    """Tells how the script uses a tracked iterator, from the frame that calls `iter` or `next` on it."""
 
     resumes_enumerate = False
     """Whether the builtin `enumerate` counts on after a resume."""

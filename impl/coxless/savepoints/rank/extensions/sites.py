@@ -29,7 +29,7 @@ class Site(NamedTuple):
 
     @property
     def address(self) -> str:
-        """As a savepoint has it."""
+        """This site as the JSON string that a savepoint stores."""
         return json.dumps(self)
 
     def __str__(self) -> str:

@@ -100,7 +100,7 @@ class Bookmarks:
 
     @property
     def obstacle(self) -> str:
-        """Why the place does not move on, as a clause."""
+        """Return why no later position for a resume can be recorded, as a clause for a message."""
         return max(each.obstacle for each in self.reports)
 
     def _before(self, number: int) -> int:

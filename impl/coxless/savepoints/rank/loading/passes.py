@@ -34,7 +34,7 @@ from coxless.savepoints.rank.loading.workers import Stamps
 
 
 class Lasting:
-    """What outlives a pass where the workers are persistent."""
+    """The state of a loader with persistent workers that outlives a pass."""
 
     def __init__(self, parts: Anatomy) -> None:
         self.indices = StatefulIndices() if hasattr(parts.samplers[0], "state_dict") else Indices()

@@ -14,7 +14,7 @@ _GAPS = 256
 
 
 class Tape:
-    """The state of each generator before the first call that drew from it, the last few, and those after a gap.
+    """Records the RNG states around a loader's calls: before the first that draws, the last few, and those after a gap.
 
     A gap lies between two calls if something else has drawn there.
     """

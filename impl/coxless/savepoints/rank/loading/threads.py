@@ -23,7 +23,7 @@ def gated(loader: object, iterator: Iterator[Any]) -> Iterator[Any]:
 
 
 class Gate:
-    """Lies between the thread and its DataLoaders."""
+    """Holds back the loads of a prefetching thread while a resume reads the pass again."""
 
     def __init__(self, generators: Generators) -> None:
         self._generators, self._turn = generators, threading.Condition()

@@ -36,7 +36,7 @@ _receivers: weakref.WeakValueDictionary[int, Stamps] = weakref.WeakValueDictiona
 
 
 class Stamps:
-    """The stamps of one set of workers, in the process that trains."""
+    """The workers' states that arrive with their batches, kept in the training process."""
 
     def __init__(self, first: list[State]) -> None:
         """first: what each worker begins from."""
@@ -167,7 +167,7 @@ def _numbers_in(owners: Mapping[str, object]) -> State:
 
 
 class Sent:
-    """Is unpickled as the bare batch, so nothing in the loader or around it meets another type."""
+    """A batch with its worker's state. It is unpickled as the bare batch, so the loader meets no other type."""
 
     def __init__(self, receive: Callable[..., Any], *contents: Any) -> None:
         """receive: gets the contents in the process that trains, and returns the last, which is the batch."""

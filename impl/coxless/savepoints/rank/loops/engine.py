@@ -47,5 +47,5 @@ def opening_of(moment: Moment) -> Tree:
 
 
 def moment_of(opening: Mapping[str, Any]) -> Moment:
-    """Undo `opening_of`."""
+    """Rebuild a `Moment` from the result of `opening_of`."""
     return Moment(opening["settings"], opening["objects"], opening["generators"], {})

@@ -14,7 +14,7 @@ from coxless.savepoints.rank.loading.cursor import resumable
 
 
 class Opened:
-    """One pass."""
+    """One pass over a tracked loader, from its `iter` on."""
 
     def __init__(self, *, by_generator: bool, lap: int, before: int) -> None:
         self.iterator: Any = None
@@ -60,7 +60,7 @@ class Feed:
         """A resumed stream that the script has not asked for yet."""
 
     def open(self, caller: FrameType, *, lazily: bool, is_for: bool | None) -> Opened:
-        """The caller has called `iter`.
+        """Begin a pass, since the script has called `iter`.
 
         lazily: the pass may be skipped or resumed, so start no workers yet.
         is_for: a `for` statement takes it. If that is None and a stream does, call `as_stream`.
@@ -102,7 +102,7 @@ class Feed:
         return batch
 
     def state_dict(self, loop: Opened | None) -> dict[str, Any]:
-        """loop: the pass at whose `next` the savepoint is, if it is over this loader."""
+        """Return the loader's position. loop: the pass at whose `next` the savepoint is, if it is over this loader."""
         if self._waiting and not (self._waiting.by_generator or self.streams):
             self._waiting = None  # it was a look at a few batches
         candidates = [each for each in (*self._live(), self._waiting) if each and each.is_open]

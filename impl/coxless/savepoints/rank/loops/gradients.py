@@ -24,7 +24,7 @@ class Gradients:
         self.on_step: list[Callable[[Optimizer], None]] = []
 
     def stepped(self, optimizer: Optimizer) -> None:
-        """A tracked optimizer has made a step."""
+        """Count a step of a tracked optimizer."""
         self.steps, self.pending, self.has_stepped = self.steps + 1, False, True
         for hook in self.on_step:
             hook(optimizer)

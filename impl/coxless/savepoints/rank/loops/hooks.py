@@ -67,7 +67,7 @@ _SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.ReduceLROnPlateau, lr_sche
 
 
 class Hooks:
-    """Installed when it is made, until `close`."""
+    """The hooks on torch for one training. They are installed from its construction until `close`."""
 
     def __init__(self, things: Things, loops: Loops, link: Link) -> None:
         self._loops, self._link, self._engine, self._warn = loops, link, loops.engine, loops.warn

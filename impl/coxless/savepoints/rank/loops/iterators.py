@@ -62,7 +62,7 @@ class Link:
         """Those among them that are over a tracked loader."""
 
     def get(self) -> Loops | None:
-        """None after the training, and in another thread or a loader's worker."""
+        """Return the training's loops; None after the training, and in another thread or a loader's worker."""
         return self._loops if self._owner == (os.getpid(), threading.get_ident()) else None
 
     @property
@@ -86,7 +86,7 @@ class Link:
         return self._enumerates[where]
 
     def cut(self) -> None:
-        """The training is over."""
+        """Release the loops, since the training is over."""
         self._loops = None
 
 

@@ -65,7 +65,7 @@ class Loop:
 
 
 class Loops:
-    """The stack of one training."""
+    """The stack of the active tracked loops of one training."""
 
     def __init__(
         self, engine: SlotEngine, left_alone: Iterable[object], untracked: Untracked | None, warn: Callable[..., None]
@@ -193,7 +193,7 @@ class Loops:
         return int(self.engine.resumed["loops"][len(self.stack) - 1]["place"])
 
     def resume(self, loop: Loop, opened: tuple[Feed, Opened] | None) -> None:
-        """The first `next` of a loop that was active at the savepoint."""
+        """Restore a loop that was active at the savepoint, at its first `next`."""
         resumed, depth = self.engine.resumed, len(self.stack)
         assert resumed is not None and loop.carried is not None
         loop.iterations = 1
@@ -216,7 +216,7 @@ class Loops:
             loop.body = Body(opening)
 
     def advance(self, loop: Loop, place: int, *, last: bool = False) -> None:
-        """The `next` of a range, before the iteration with this number, or `last`: at its end. A boundary if it can."""
+        """Go to the iteration `place` of a range, or if `last` to its end, and take a savepoint there if one is due."""
         if self.stack[-1] is not loop:
             self._leave_inner(loop)
         if self._first_use.thread:
@@ -263,7 +263,7 @@ class Loops:
         return self.engine.reached([*iterations, self.stack[-1].iterations], last=last)
 
     def advance_pass(self, loop: Loop, opened: tuple[Feed, Opened], can_resume: Callable[[Loops], bool]) -> None:
-        """The `next` of a pass. It takes a savepoint only after an update: one rank may make an evaluation alone."""
+        """Go to the next batch of a pass. Only an update allows a savepoint: one rank may make an evaluation alone."""
         gradients = self.engine.gradients
         has_stepped = gradients.steps > loop.steps_before
         if has_stepped or self.has_trained(loop):
@@ -296,7 +296,7 @@ class Loops:
         }
 
     def end(self, loop: Loop, *, exhausted: bool) -> None:
-        """A loop is over: it is exhausted, or the script has left it."""
+        """Take a loop off the stack, since it is exhausted or the script has left it."""
         if loop not in self.stack:
             return
         self._leave_inner(loop)

@@ -29,7 +29,7 @@ class Replay(Enum):
 
 @dataclass
 class Body:
-    """What has happened in a body so far."""
+    """The progress of one iteration: its initial state, and the inner loops that have begun or are completed."""
 
     opening: dict[str, Any] | None = None
     """The small state at its start, from which its head can run again."""
@@ -42,18 +42,18 @@ class Body:
     """Whether its own code has used the model, which a resume in a later loop would repeat. No savepoint has this."""
 
     def begin(self, site: str, kind: str) -> Address:
-        """A loop begins."""
+        """Count an inner loop that begins, and return its address."""
         address = {key: self.begun.get(key, 0) for key in (site, kind)}
         self.begun |= {key: number + 1 for key, number in address.items()}
         return address
 
     def complete(self, address: Address, variables: Any, generators: dict[str, Any] | None) -> None:
-        """A loop that need not run again is over."""
+        """Record a finished inner loop, which a resume skips."""
         self.completed.append((address, variables))
         self.generators = generators
 
     def state_dict(self) -> dict[str, Any]:
-        """A tree that later changes leave alone."""
+        """Return the progress as a tree that later changes leave alone."""
         return {
             "opening": self.opening and self.opening | {"variables": without_parts(self.opening["variables"])},
             "begun": dict(self.begun),
@@ -62,7 +62,7 @@ class Body:
         }
 
     def parts(self) -> dict[str, Any]:
-        """What `state_dict` leaves out."""
+        """Return the large values of the loops' variables, which `state_dict` leaves out."""
         trees = [variables for _, variables in self.completed] + ([self.opening["variables"]] if self.opening else [])
         return {key: part for variables in trees for key, part in variables["rare"].items()}
 

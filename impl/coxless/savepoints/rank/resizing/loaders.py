@@ -28,7 +28,7 @@ _BEGUN_WITH_FEWER = (
 
 
 class Loaders(Part):
-    """`feeds` has one for each, by the id of the loader."""
+    """Saves and restores the positions of the tracked loaders. `feeds` has one for each, by the loader's id."""
 
     def __init__(self, client: Client, things: Things, warn: Callable[..., None]) -> None:
         self._client, self._things, self._warn = client, things, warn

@@ -21,7 +21,7 @@ class Unread:
 
 
 class OldRanks:
-    """Their trees, with an `Unread` for each tensor."""
+    """The savepoints of the ranks before a resize, as trees with an `Unread` for each tensor."""
 
     def __init__(
         self, slots: Sequence[Reader], rank: int, size: int, adapt: Callable[[Tree], None] = lambda tree: None
@@ -47,7 +47,7 @@ class OldRanks:
         return (self[(self.donor + step) % self.size] for step in range(self.size))
 
     def read(self, tensor: Unread) -> Tensor:
-        """Its local numbers, which nobody may change."""
+        """Return the old rank's local tensor, which nobody may change."""
         return tensor_of(self.slots, tensor.stored)
 
     def same(self, one: Any, other: Any) -> bool:
@@ -85,7 +85,7 @@ def _replica_before(dtensor: Tree, rank: int) -> int:
 
 
 def bodies(own: Tree) -> list[Tree]:
-    """Those around the resume point, from the outermost. See `position.Body`."""
+    """Return the saved `position.Body` of each iteration around the resume point, from the outermost."""
     return [own["rare"][f"body {depth}"] for depth in range(len(own["loops"]))]
 
 

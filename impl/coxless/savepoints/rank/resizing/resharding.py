@@ -18,7 +18,7 @@ from coxless.savepoints.slots import Stored
 
 
 class Resharding:
-    """The script's parameters show what has become of each old mesh and placement."""
+    """Cuts saved DTensor shards anew, for the meshes and placements that the script's parameters have now."""
 
     def __init__(self, old: OldRanks, rank: int, size: int, parameters: Mapping[Unread, Tensor]) -> None:
         """parameters: the script's, by what was saved of each. Raises StateMismatchError."""
@@ -118,7 +118,7 @@ def _shape(held: Held) -> list[int]:
 
 
 def whole_shape(stored: Stored) -> list[int]:
-    """That of the DTensor, if this is a shard."""
+    """Return the shape of the whole DTensor, if this is a shard."""
     return list(stored.dtensor["shape"] if stored.dtensor else stored.shape)
 
 

@@ -31,7 +31,10 @@ def lists_by_rank(objects: Mapping[str, Any], size: int) -> list[str]:
 
 
 class Resized:
-    """`tree` is the donor's savepoint, with this rank's part of all that is divided among the ranks."""
+    """This rank's state, built from a savepoint of another world size.
+
+    `tree` is the donor's, with this rank's shards.
+    """
 
     def __init__(
         self, old: OldRanks, rank: int, size: int, things: Things, tensors: Parameters, warn: Callable[..., None]

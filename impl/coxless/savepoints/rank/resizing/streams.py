@@ -22,7 +22,10 @@ _BY_MANUAL_SEED = ("process torch", _OF_DEVICES, "workers torch", "workers seed"
 
 
 class Streams:
-    """A single old rank shows no difference. Then it counts what more ranks have shown earlier, or else the seeds."""
+    """Gives new ranks RNG streams of their own where those of the old ranks differ.
+
+    A single old rank shows no difference. Then it counts what more ranks have shown earlier, or else the seeds.
+    """
 
     def __init__(self, tracked: Mapping[str, Any], devices: list[torch.device]) -> None:
         self._tracked, self._devices = tracked, devices
@@ -30,7 +33,7 @@ class Streams:
         self._differed: dict[str, bool] = {}
 
     def state_dict(self) -> Tree:
-        """It does not change while the script trains."""
+        """Return what is known of the streams. It does not change while the script trains."""
         return {"seeds": self._seeds, "differed": self._differed}
 
     def begin(self, objects: Mapping[str, Any], own: Tree | None, old: OldRanks | None, rank: int, size: int) -> None:

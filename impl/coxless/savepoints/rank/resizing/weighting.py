@@ -35,7 +35,7 @@ _MIXED = (
 
 
 class Weighting:
-    """Only a start whose loaders are split anew has one."""
+    """Weights each rank's loss by its share of a batch that a resize has split unevenly."""
 
     def __init__(self, cursors: Sequence[Cursor], warn: Callable[..., None]) -> None:
         self._cursors, self._warn = cursors, warn
@@ -43,7 +43,7 @@ class Weighting:
         self._feeding: list[Cursor] = []
 
     def install(self) -> Callable[[], None]:
-        """Returns what undoes it. `Tensor.backward` calls this function, too."""
+        """Patch the backward pass, also that of `Tensor.backward`, and return what undoes it."""
         original = torch.autograd.backward
 
         @functools.wraps(original)

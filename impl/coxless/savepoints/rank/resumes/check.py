@@ -175,7 +175,7 @@ class _Comparison:
 
 
 class Check:
-    """The training thread calls its methods. Outside of such a step they return at once."""
+    """Compares the first step after a resume with the same step before the fault. In other steps it does nothing."""
 
     def __init__(self, client: Client, optimizers: Mapping[str, Optimizer], parameters: Parameters) -> None:
         self._client, self._parameters = client, parameters
@@ -187,16 +187,16 @@ class Check:
         self._hook = register_optimizer_step_pre_hook(uncompiled_hook(self._before_update))
 
     def close(self) -> None:
-        """The training is over. The script may keep an iterator."""
+        """Stop recording, since the training is over. The script may keep an iterator."""
         self._steps, self._comparison = [], None
         self._hook.remove()
 
     def saved(self, savepoint: int) -> None:
-        """This rank has written a savepoint."""
+        """Begin to record the step after a savepoint that this rank has written."""
         self._steps = [*self._steps[-2:], _Step(savepoint)]
 
     def resumed(self, savepoint: int, context: Context) -> None:
-        """All is restored and verified."""
+        """Begin to compare the first step, once all is restored and verified."""
         expected, context.repeats_last_steps = dict(context.recorded), self._client.repeats_steps
         if context.skips_data:
             expected = {}
@@ -219,7 +219,7 @@ class Check:
             self._conclude()
 
     def batch(self, loader: str, number: int, batch: object) -> None:
-        """The training has got a batch."""
+        """Record a batch that the training has got."""
         entry = None
         for step in self._steps if self._steps and self._thread == (os.getpid(), threading.get_ident()) else ():
             step.numbers[loader] = number
@@ -237,7 +237,7 @@ class Check:
                 self._note(step, _STATE + name, entry)
 
     def update(self, optimizer: Optimizer) -> None:
-        """A tracked optimizer has made a step."""
+        """Record the step that a tracked optimizer has made."""
         for step in self._steps:
             if (name := self._optimizers[id(optimizer)]) not in step.updates:
                 step.updates.add(name)
@@ -248,7 +248,7 @@ class Check:
                 )
 
     def step_ended(self) -> None:
-        """The script is at a boundary, and has made a step since the last one."""
+        """Record the weights at the boundary after a step, and give the verdict that is due."""
         if not self._steps:
             return
         steps, self._steps, weights = self._steps, [], _taken(fingerprint.of_weights, self._parameters.contents())

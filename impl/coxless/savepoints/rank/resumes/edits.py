@@ -81,7 +81,7 @@ _OTHER_NUMBERS = (
 
 
 class Edits(Part):
-    """What one start has built. Only a new launch has edits: within one, a fault must change nothing."""
+    """Compares what this start has built with the saved set-up. Within one launch, a fault must change nothing."""
 
     def __init__(self, layer: Layer, built: Moment) -> None:
         """built: the small state before anything is restored."""

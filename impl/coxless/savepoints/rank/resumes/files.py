@@ -35,7 +35,7 @@ _unlink = os.unlink
 
 @contextmanager
 def atomic_saves(wrote: Callable[[str], None] = lambda path: None) -> Iterator[None]:
-    """Within it, a file is replaced when it is whole, however the script has imported `torch.save`.
+    """Make `torch.save` replace a file only when that is whole, however the script has imported the function.
 
     wrote: gets the path of each file.
     """

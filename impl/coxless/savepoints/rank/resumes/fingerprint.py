@@ -64,7 +64,7 @@ class Finding(NamedTuple):
 
 
 def of_batch(loader: str, number: int, batch: object) -> Entry:
-    """It reads every bit of the batch, but for the fields that cannot be pickled."""
+    """Return the fingerprint of a batch: of all its bits, but for the fields that cannot be pickled."""
     parts: Mapping[str, object] = {"": batch}
     if isinstance(batch, Mapping | list | tuple) and len(batch) <= _BUCKETS:
         items = batch.items() if isinstance(batch, Mapping) else enumerate(batch)
@@ -78,14 +78,14 @@ def of_batch(loader: str, number: int, batch: object) -> Entry:
 
 
 def of_weights(parameters: Mapping[str, Tensor]) -> Entry:
-    """At the end of the step, so that it covers the optimizers' state and whatever follows their update."""
+    """Return the fingerprint of the weights at the end of a step, which covers whatever follows the update."""
     weights = [each for each in parameters.items() if each[1].is_floating_point() or each[1].is_complex()]
     deterministic = all(_is_deterministic(each) for _, each in weights)
     return {"weights": list(_buckets(weights)), "tolerance": _OF_WEIGHTS if deterministic else _NONDETERMINISTIC}
 
 
 def of_state(name: str, optimizer: Optimizer) -> Entry:
-    """Before an optimizer's step. No gradient has entered its state yet, so that repeats with any kernels."""
+    """Return the fingerprint of an optimizer's state before its step, which repeats with any kernels."""
     tensors, counters = defaultdict[str, list[Tensor]](list), defaultdict[str, float](float)
     for key, value in (pair for each in (optimizer, *optimizers_within(optimizer).values()) for pair in _state(each)):
         if isinstance(value, Tensor) and (value.is_floating_point() or value.is_complex()):
@@ -104,7 +104,10 @@ def _state(optimizer: Optimizer) -> Iterator[tuple[str, object]]:
 
 
 def of_update(name: str, optimizer: Optimizer, names: Mapping[int, str], numbers: Mapping[str, int]) -> Entry:
-    """After an optimizer's step. names: of the parameters, by id. numbers: of each loader's latest batch."""
+    """Return the fingerprint of an optimizer's step.
+
+    names: of the parameters, by id. numbers: of the latest batches.
+    """
     gradients = [(names.get(id(each), "?"), each.grad) for each in parameters_of(optimizer) if each.grad is not None]
     settings = {
         f"{name}.param_groups[{number}].{key}": repr(value.item() if isinstance(value, Tensor) else value)

@@ -79,7 +79,7 @@ class Unplaced(Part):
 
 
 def _declared(resume: Resume) -> Tree:
-    """Return that record. Older releases have some of its names in their record of the set-up."""
+    """Return the names that the set-up had declared. Older releases have some in their record of the set-up."""
     return dict(resume.own.get("declared") or resume.own.get("set-up", {}).get("built", {}))
 
 

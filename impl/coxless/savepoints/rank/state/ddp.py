@@ -23,7 +23,7 @@ _DIVERGED = (
 
 
 class Wrappers:
-    """Those around or within the tracked modules, also if the script has named only the module inside."""
+    """The DDP wrappers around or within the tracked modules, also if the script has named only the module inside."""
 
     def __init__(self, things: Things, warn: Callable[..., None]) -> None:
         """Add the state of their communication hooks to the things."""
@@ -77,5 +77,5 @@ class Wrappers:
                         break
 
     def close(self) -> None:
-        """The training is over."""
+        """Stop following the buckets, since the training is over."""
         self.buckets.stop()

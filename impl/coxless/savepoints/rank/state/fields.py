@@ -15,7 +15,7 @@ class Fields:
         self._owner = owner
 
     def state_dict(self) -> dict[str, Any]:
-        """They are not copied."""
+        """Return the attributes, without copying them."""
         found = fields(self._owner).items()
         plain = {name: each for name, each in found if _is_plain(each)}
         states = {name: generators.state_of(each) for name, each in found if generators.is_generator(each)}

@@ -34,7 +34,7 @@ class _ExtraState(NamedTuple):
 
 
 class Objects:
-    """Copies and restores them."""
+    """Copies and restores the named values, the objects with a `state_dict`, and the random generators."""
 
     def __init__(self, things: Things, values: Values, devices: list[torch.device], aliases: Aliases) -> None:
         self.aliases = aliases
@@ -133,5 +133,5 @@ class Objects:
 
 
 def size_of(tree: Any) -> int:
-    """The bytes of its tensors."""
+    """Return the bytes of the tensors in a tree."""
     return sum(each.nbytes for each in by_path(tree).values())

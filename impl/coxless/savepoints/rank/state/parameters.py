@@ -13,7 +13,7 @@ from coxless.savepoints.rank.state.things import Things
 
 
 class Parameters:
-    """`parameters` has each once, by name, and `names` the name for the id of each."""
+    """The tracked modules' parameters. `parameters` has each once, by name, and `names` the name for each id."""
 
     def __init__(self, things: Things) -> None:
         self._things = things
@@ -66,5 +66,5 @@ class Parameters:
 
 
 def parameters_of(optimizer: Optimizer) -> Iterator[Tensor]:
-    """Those of all its groups."""
+    """Return the parameters of all groups of an optimizer."""
     return chain.from_iterable(group["params"] for group in optimizer.param_groups)

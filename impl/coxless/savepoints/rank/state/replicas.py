@@ -33,7 +33,7 @@ class Replicas:
         """The numbers of those that have had an update after `no_sync()`, as in local SGD. Savepoints hold them."""
 
     def stepped(self, optimizer: Optimizer) -> None:
-        """A tracked optimizer has made a step."""
+        """Note a DDP whose parameters this optimizer has updated without synchronization."""
         for number, reference in enumerate(self._wrappers):
             ddp, pair = reference(), (number, id(optimizer))
             if ddp is None or ddp.require_forward_param_sync or number in self.local or pair in self._unrelated:

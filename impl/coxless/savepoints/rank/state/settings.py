@@ -18,7 +18,7 @@ from coxless.savepoints.rank.state.things import Things
 
 
 class Settings:
-    """Copies and restores them."""
+    """Copies and restores the hyperparameters, the schedulers, the scalers and the modules' flags."""
 
     def __init__(self, things: Things, weights: Parameters) -> None:
         self._things, self._weights = things, weights
@@ -38,7 +38,7 @@ class Settings:
         self._options = {name: OptionObjects(each) for name, each in self._things.optimizers.items()}
 
     def state_dict(self) -> dict[str, Any]:
-        """A copy."""
+        """Return a copy of the settings."""
         things = self._things
         return {
             "groups": self.groups(),

@@ -63,7 +63,7 @@ class Saved:
         self._devices = _paired(then, [str(each.device) for each in parameters])
 
     def begin_load(self) -> None:
-        """The script may have written the tensors that it has got so far."""
+        """Forget the tensors that earlier loads have handed out, since the script may have written to them."""
         self._filled = set()
 
     def fill(self, tensor: Tensor, view: Tensor) -> None:
@@ -112,7 +112,7 @@ class Tensors(Parameters):
         return {name: each.stride() for name, each in tensors if _has_own_layout(each) and each.dim() > 1}
 
     def state_dict(self) -> dict[str, Any]:
-        """Nothing is copied."""
+        """Return the large state, without copying it."""
         states = {name: getattr(each, "state", {}) for name, each in self._things.optimizers.items()}
         strides = self._strides()
         return {
