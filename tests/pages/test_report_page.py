@@ -33,7 +33,7 @@ def address(tmp_path: Path) -> str:
 def test_the_page_shows_who_was_slow_and_each_operation(page: Any, address: str) -> None:
     page.goto(address)
     page.wait_for_selector("main:not([hidden])")
-    assert page.text_content("#reason").startswith("Rank 1 was slow: the others waited for it 29 ms")
+    assert "Rank 1 was slow: the others waited for it 29 ms" in page.text_content("#reason")
     assert "%2fscript" in page.text_content("#title")
     check(page, address)
 

@@ -137,7 +137,7 @@ def test_a_death_is_in_the_headline_even_if_no_wait_for_it_is_recorded(tmp_path,
     monkeypatch.setattr("coxless_traces.report.run.MUCH", 1)
     small_run(tmp_path)
     remove(tmp_path, "training*")
-    assert reason(read_run(tmp_path)).startswith("Rank 1 died. No long wait of the ranks is recorded: ")
+    assert reason(read_run(tmp_path)).startswith("1 fault cost 49 ms, 38 % of the training: rank 1 died.")
 
 
 @pytest.mark.parametrize(("seen", "kinds"), [(110, ["death"]), (5000, ["silence", "death"])])

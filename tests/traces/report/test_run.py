@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from coxless_traces.cli.report_command import report
+from coxless_traces.report.faults import Faults
 from coxless_traces.report.page import page
 from coxless_traces.report.run import Run, facts, read_run, reason
 from coxless_traces.report.turns import Decided, Iteration
@@ -28,9 +29,28 @@ def test_the_last_rank_is_the_one_that_the_others_wait_for(run: Run) -> None:
     assert (slow.iteration.number, slow.rank, slow.waited / MS, slow.absent) == (1, 1, 40 - (10 + 12) / 2, False)
     assert (gone.iteration.number, gone.rank, gone.waited / MS, gone.absent) == (2, 1, 90 - (51 + 55) / 2, True)
     assert reason(run) == (
-        "Rank 1 was slow: the others waited for it 29 ms, 22 % of the training. "
-        "Rank 1 was gone: the others waited for it 37 ms, 28 % of the training."
+        "1 fault cost 49 ms, 38 % of the training: rank 1 died. "
+        "The others went on short-handed for 40 ms, 31 % of the training. "
+        "Rank 1 was slow: the others waited for it 29 ms, 22 % of the training."
     )
+
+
+def test_the_rank_that_is_last_in_a_recovery_is_not_slow(tmp_path: Path) -> None:
+    small_run(tmp_path)
+    for rank, ready in ((0, 119), (2, 105)):
+        write(tmp_path / f"training{rank}.{rank}.2.jsonl", {"t": "averaged", "k": 3, "b": ready, "e": 120})
+    run = read_run(tmp_path)
+    assert (run.waits[-1].rank, run.waits[-1].waited / MS) == (0, 14)
+    assert [each.slow for each in run.blame if each.rank == 0] == [0]
+
+
+def test_a_rank_that_is_dropped_and_later_killed_by_its_launcher_is_one_fault(tmp_path: Path) -> None:
+    small_run(tmp_path)
+    path = tmp_path / "supervisor.9.1.jsonl"
+    exited = json.loads(path.read_text())
+    path.unlink()
+    write(path, exited | {"what": "hung", "b": 125}, exited | {"n": 1, "b": 126})
+    assert reason(read_run(tmp_path)).startswith("1 fault cost 49 ms, 38 % of the training: rank 1 did not answer. ")
 
 
 def test_the_report_says_when_a_rank_was_slow(run: Run) -> None:
@@ -39,7 +59,7 @@ def test_the_report_says_when_a_rank_was_slow(run: Run) -> None:
     waits = [run.waits[0]._replace(waited=minute // 2, until=BEGIN + (20 + at) * minute) for at in range(10)]
     decided = Decided(epochs={waits[0].iteration: epoch}, times={Iteration("9", n): n * minute for n in range(61)})
     night = replace(run, waits=waits, blame=blame(waits, [0, 1]), decided=decided, ended=run.began + 60 * minute)
-    assert reason(night) == (
+    assert reason(replace(night, faults=Faults())) == (
         "Rank 1 was slow: the others waited for it 5 min 0 s, 8 % of the training, mostly between 20:00 and 29:00."
     )
 

@@ -9,6 +9,7 @@ from coxless.errors import CorruptStoreError
 from coxless_traces.recordings.clocks import Clock, aligned, moved, name_one_clock, one_clock
 from coxless_traces.recordings.files import Progress, RecordedLines, no_progress, read_folder
 from coxless_traces.recordings.missing import unrecorded_ranks
+from coxless_traces.recordings.replicas import HOSTS, by_replica, has_replicas, ranks_of_a_replica
 from coxless_traces.recordings.runs import runs_of
 
 Line = dict[str, Any]
@@ -59,6 +60,8 @@ class RecordedFolder(NamedTuple):
     """The ranks of which a process took part and has no rank file."""
     damaged: list[str]
     """The files of which lines are lost or cannot be read."""
+    replica: int
+    """If each rank here stands for a replica: how many ranks that has. Else 0."""
 
 
 def read_files(folder: Path, progress: Progress = no_progress) -> RecordedFolder:
@@ -68,6 +71,10 @@ def read_files(folder: Path, progress: Progress = no_progress) -> RecordedFolder
         ValueError: The folder cannot be read, or is too large.
     """
     files, flaws = read_folder(folder, progress)
+    replica = ranks_of_a_replica(files) if has_replicas(folder) else 0
+    if replica:
+        hosts, more = read_folder(folder / HOSTS, progress)
+        files, flaws = list(by_replica(files, hosts)), flaws + more
     files = [
         file._replace(lines=[(number, fields) for number, fields in file.lines if _has_times(fields)]) for file in files
     ]
@@ -81,6 +88,7 @@ def read_files(folder: Path, progress: Progress = no_progress) -> RecordedFolder
         estimated,
         {rank for run in runs for rank in unrecorded_ranks(run)},
         sorted({flaw.file for flaw in flaws if flaw.damaged}),
+        replica,
     )
 
 

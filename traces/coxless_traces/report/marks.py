@@ -86,7 +86,8 @@ def _supervised(file: RecordedFile, left_out: Sequence[tuple[int, int]], found: 
                 how += ", from its supervisor: it hung"
             elif line["signal"] is not None:
                 at = min((when - 1 for whom, when in left_out if whom == rank and 0 <= at - when < REAPED), default=at)
-            found.append(Mark(at, int(rank), "end" if stopping else "death", f"Rank {int(rank)} ended {how}."))
+            who = f"Rank {int(rank)}" + (f": its rank {int(line['within'])}" if "within" in line else "")
+            found.append(Mark(at, int(rank), "end" if stopping else "death", f"{who} ended {how}."))
         elif what == "hung":
             hung.add(line["pid"])
         elif what == "replaced":

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from coxless_traces.recordings.files import Progress, no_progress, texts_of
+from coxless_traces.recordings.replicas import HOSTS
 from coxless_traces.report.lines import Line, RecordedFile
 from coxless_traces.report.run import Run, facts, reason
 from coxless_traces.report.turns import Iteration, Turn
@@ -57,7 +58,7 @@ def page(folder: Path, run: Run, *, quick: bool = False, progress: Progress = no
     files = []
     for file in ranks:
         files.append(_operations(file, run.began) | {"name": file.name, "rank": file.rank, "block": len(blocks)})
-        blocks += map(_packed, _blocks(folder / file.name))
+        blocks += map(_packed, _blocks(folder / (HOSTS if run.replica else "") / file.name))
     data = _facts(run) | {
         "name": folder.resolve().name,
         "block": BLOCK,
@@ -121,6 +122,7 @@ def _facts(run: Run) -> dict[str, Any]:
     for iteration, place in places.items():
         epochs.setdefault(run.decided.epochs[iteration], place)
     return {
+        "noun": run.worded("rank"),
         "reason": reason(run),
         "incomplete": bool(run.gaps),
         "facts": facts(run),
@@ -129,7 +131,7 @@ def _facts(run: Run) -> dict[str, Any]:
         "turns": [{"rank": rank, "turns": list(_turns(turns, places, run.began))} for rank, turns in run.turns.items()],
         "iterations": iterations,
         "epochs": [
-            [place, named(run.decided.members[epoch])]
+            [place, run.worded(named(run.decided.members[epoch]))]
             for epoch, place in epochs.items()
             if epoch in run.decided.members
         ],

@@ -36,7 +36,7 @@ def _of_the_crew(run: Run) -> Iterator[Event]:
             yield _row(CREW, row, "recoveries meanwhile")
         ends[place : place + 1] = [ended]
         name = f"{recovery.why}: iteration {recovery.iteration.number} begins with {len(recovery.ranks)} ranks"
-        yield _slice(run, CREW, row, name, began, ended)
+        yield _slice(run, CREW, row, run.worded(name), began, ended)
         for part in recovery.parts:
             yield _slice(run, CREW, row, part.name, part.began, part.ended)
     for mark in run.marks:
@@ -44,7 +44,7 @@ def _of_the_crew(run: Run) -> Iterator[Event]:
 
 
 def _of_a_process(run: Run, file: RecordedFile, lane: int) -> Iterator[Event]:
-    yield from _names(lane, f"rank {file.rank}, process {file.pid}", "iterations", "store operations")
+    yield from _names(lane, run.worded(f"rank {file.rank}, process {file.pid}"), "iterations", "store operations")
     for turn in turns_of(file, averaged_of(run.files, file.process), Decided()):
         ready = turn.done if turn.ready is None else min(max(turn.ready, turn.began), turn.done)
         yield _slice(run, lane, ABOVE, f"iteration {turn.iteration.number}", turn.began, turn.done)

@@ -1,5 +1,6 @@
 """Ranks, numbers and times in a sentence."""
 
+import re
 from collections.abc import Iterable
 
 NAMED = 8
@@ -18,6 +19,11 @@ def named(ranks: Iterable[int]) -> str:
     more = sum(map(len, ranges[NAMED:]))
     plural = "s" * (sum(map(len, ranges)) > 1)
     return f"rank{plural} {', '.join(texts)}" + (f" and {more} more" if more else "")
+
+
+def of_replicas(text: str) -> str:
+    """The text for a run in which a replica stands in the place of each rank. "Its rank 3" stays a rank."""
+    return re.sub(r"(?<!its )\b([Rr])ank(?=s?\b)", r"\1eplica", text)
 
 
 def counted(number: int, what: str) -> str:

@@ -20,9 +20,10 @@ def report(verdict: Verdict, seconds: float, replay: str = "") -> Iterator[str]:
         replay: The command that replays the explained prefix, if that was written.
     """
     for number, run in enumerate(verdict.runs, start=1):
-        yield f"run {number} of {len(verdict.runs)}, from {run.files[0] if run.files else 'a damaged file'} on:"
+        title = run.title or f"run {number} of {len(verdict.runs)}"
+        yield f"{title}, from {run.files[0] if run.files else 'a damaged file'} on:"
         yield from (f"  {line}" for line in _of_run(run, "", replay if run.search is verdict.search else ""))
-        yield f"  this run: {run.word}"
+        yield f"  this {'part' if run.title else 'run'}: {run.word}"
     if not verdict.runs:
         yield from _of_run(verdict, f"{seconds:.1f} s, ", replay)
     if verdict.launchers and verdict.holds:

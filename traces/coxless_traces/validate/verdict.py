@@ -11,6 +11,7 @@ get its reply when its patience has run out.
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from coxless._internal.words import ranks_named
 from coxless_model.runs import itf
 from coxless_traces.conformance.data_parallel.recorded import check_updates
 from coxless_traces.recordings.clocks import aligned, one_clock
@@ -26,6 +27,7 @@ from coxless_traces.recordings.files import (
 )
 from coxless_traces.recordings.missing import unrecorded_ranks
 from coxless_traces.recordings.ranks import FOREVER, Item, Recording, recordings_of
+from coxless_traces.recordings.replicas import HOSTS, has_replicas, ranks_of_a_replica, replica_of
 from coxless_traces.recordings.runs import runs_of
 from coxless_traces.recordings.supervisors import SupervisorLog, contradictions, missing_recordings, supervisors_of
 from coxless_traces.savepoints.recordings.jobs import crew_folder, jobs_in, wrong_resumes
@@ -45,6 +47,7 @@ WORDS = ("admitted", "rejected", "unreadable", "undetermined", "the store's faul
 """By exit code."""
 _WORST_FIRST = (REJECTED, STORE_AT_FAULT, UNREADABLE, UNDETERMINED, ADMITTED)
 _NO_JOURNAL = "the launchers have written no journal: only their crew is checked, and which savepoint was resumed"
+_NO_EVENTS = "a crew of hosts, as of a sharded model, records only the times of its steps"
 _DAMAGED = "a file is damaged or missing, so nothing is claimed: copy the folder again, or record the run again"
 
 
@@ -90,6 +93,8 @@ class Verdict(NamedTuple):
     """Why the training was not checked, or a part of it. The exit code does not depend on that."""
     launchers: str = ""
     """Of a job with savepoints: what was checked against the models of savepoints and mirrors."""
+    title: str = ""
+    """Of one of the `runs` of a job with replicas: whose protocol it is."""
 
     @property
     def holds(self) -> bool:
@@ -126,13 +131,30 @@ def validate(folder: Path, progress: Progress = no_progress) -> Verdict:
         own = [flaw for flaw in flaws if flaw.file not in others]
         own += missing_recordings(supervisors_of(run), files)
         verdicts.append(_judged(Path(folder), run, own, progress))
+    if has_replicas(Path(folder)):
+        verdicts = _of_replicas(Path(folder, HOSTS), list(zip(runs, verdicts, strict=True)), progress)
     if len(verdicts) == 1:
         return verdicts[0]
     summed = ("lines", "explained", "wrong_suspicions", "steps_back", "updates", "repeated")
     sums: dict[str, Any] = {name: sum(getattr(verdict, name) for verdict in verdicts) for name in summed}
     unchecked = tuple(dict.fromkeys(why for verdict in verdicts for why in verdict.unchecked))
     worst = min(verdicts, key=lambda one: _WORST_FIRST.index(one.code))
-    return worst._replace(runs=tuple(verdicts), unchecked=unchecked, **sums)
+    return worst._replace(runs=tuple(verdicts), unchecked=unchecked, title="", **sums)
+
+
+def _of_replicas(below: Path, within: list[tuple[list[RecordedLines], Verdict]], progress: Progress) -> list[Verdict]:
+    """The verdicts on the crew of replicas in the folder `below`, and then those on the runs `within` them."""
+    crew = validate(below, progress)
+    hosts = [] if crew.unreadable else read_folder(below)[0]
+    size = ranks_of_a_replica([file for run, _ in within for file in run])
+    replicas = sorted({file.rank for file in hosts})
+    title = f"between {ranks_named(replicas, 'replica')}, of {size} rank{'s' * (size > 1)} each" * bool(hosts)
+    found = [each._replace(title=title, unchecked=(_NO_EVENTS,)) for each in crew.runs or [crew]]
+    numbered = [(replica_of(run, hosts), verdict) for run, verdict in within]
+    for number, verdict in sorted(numbered, key=lambda each: each[0] or 0):
+        title = "within a replica" if number is None else f"within replica {number}"
+        found.append(verdict._replace(title=title, unchecked=()))
+    return found
 
 
 def _of_a_launcher(crew: Verdict, files: list[RecordedLines], flaws: list[Flaw]) -> Verdict:

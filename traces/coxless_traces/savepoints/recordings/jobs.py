@@ -6,8 +6,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from coxless_traces.recordings.files import Flaw, Line, RecordedLines, ranks_in
+from coxless_traces.recordings.replicas import HOSTS
 
-CREW = "hosts"
+CREW = HOSTS
 """The subfolder with the recording of the launcher's crew."""
 _SOURCES = ("savepoint_committed", "checkpoint_loaded")
 _MARKS = (
