@@ -4,9 +4,9 @@ _NAMED = 8
 """So many are named."""
 
 
-def ranks_named(ranks: list[int]) -> str:
+def ranks_named(ranks: list[int], noun: str = "rank") -> str:
     """Such as "rank 3" or "ranks 0, 1"."""
-    return f"rank{'s' * (len(ranks) > 1)} {listed(list(map(str, ranks)))}"
+    return f"{noun}{'s' * (len(ranks) > 1)} {listed(list(map(str, ranks)))}"
 
 
 def listed(names: list[str]) -> str:

@@ -18,6 +18,8 @@ from coxless.hosts import steps
 from coxless.hosts.decision import KEY, decode
 from coxless.hosts.lane import Lane
 from coxless.hosts.membership import Membership, evict_after, left_until
+from coxless.metrics.catalogue import PARTICIPANTS
+from coxless.metrics.counts import COUNTS
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.values import DEAD, parse_published, published_text
@@ -179,6 +181,8 @@ class CrewOfHosts:
             except StopIteration as end:
                 self.generation, _, decision = end.value.partition(" ")
             self.iteration = decode(decision, last, local_rank=self._local.rank, size=self._size)
+            if last is None or last.epoch != self.iteration.epoch:
+                COUNTS.tell(PARTICIPANTS, self._local.rank, self.iteration.world_size)
             if self.iteration.me.rank != self.rank:
                 raise CoxlessError(
                     f"this rank was given host={self._membership.hosts.rank}, and shares its local store with host "

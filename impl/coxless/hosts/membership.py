@@ -14,11 +14,12 @@ from coxless.errors import CoxlessError, IterationTimeoutError, StoreUnreachable
 from coxless.hosts.decision import encode, encode_error
 from coxless.protocol import keys
 from coxless.protocol.operations import ConnectionBroken
+from coxless.protocol.variables import variable
 from coxless.runtime import admission
 from coxless.runtime.abandoned_ranks import still_away
 from coxless.runtime.config import Timing, World
 from coxless.runtime.crew import Crew, driver_of, limit_loop
-from coxless.runtime.iteration import Iteration
+from coxless.runtime.launchers import JOB_STORE
 from coxless.runtime.peers.evictions import WARN_AFTER, EvictionPolicy
 from coxless.runtime.run_identity import prefix_of, wanted_run
 from coxless.runtime.secret import read_token
@@ -73,8 +74,6 @@ class Membership:
             crew = self.crew or self._join(deadline)
             previous = crew.iteration
             iteration = crew.advance(ok, holds=holds, timeout=left_until(deadline))
-            if previous is not None and iteration.epoch != previous.epoch and not iteration.rejoined:
-                _log_changes(iteration)
             return encode(iteration, previous)
         except IterationTimeoutError, StoreUnreachableError:
             raise
@@ -97,6 +96,8 @@ class Membership:
             except StoreUnreachableError:
                 if time.monotonic() >= deadline:
                     raise
+        absences = driver_of(self.crew).peers.absences
+        absences.is_quiet, absences.noun = False, "replica" if variable(JOB_STORE, os.environ) else "host"
         self.crew.publish("ranks_of_a_host", str(self._size))  # so that it comes back after a loss of the store
         if self._hung_after is not None:
             evict_after(self.crew, self._hung_after)
@@ -169,17 +170,6 @@ class Membership:
             raise StoreUnreachableError(f"the store at {address(self.store)} does not answer") from None
         finally:
             connection.close()
-
-
-def _log_changes(iteration: Iteration) -> None:
-    """Log which hosts were dropped or have joined. Only the lowest host that was in the previous iteration logs."""
-    if next((each for each in iteration.participants if each not in iteration.joined), None) != iteration.me:
-        return
-    joined = {each.rank for each in iteration.joined}
-    changes = [f"host {each.rank} is dropped" for each in iteration.left if each.rank not in joined]
-    if changes := changes + [f"host {host} has joined" for host in sorted(joined)]:
-        message = "%s. Iteration %d has %d of the hosts"
-        logger.warning(message, ", ".join(changes[:8]), iteration.number, len(iteration.participants))
 
 
 def evict_after(crew: Crew, seconds: float) -> None:

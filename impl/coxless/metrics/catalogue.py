@@ -69,6 +69,8 @@ ITERATION = Metric(
     "gauge",
     "The last iteration that the rank has taken part in; 0 while it joins. With savepoints: its step.",
 )
+POSITION = Metric("coxless_position", "gauge", "The global step, with `DataParallel` or savepoints.", of_rank=False)
+PARTICIPANTS = Metric("coxless_participants", "gauge", "How many ranks of all machines take part.", of_rank=False)
 ADVANCE = Metric(
     "coxless_advance_seconds",
     "histogram",

@@ -8,7 +8,17 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
-from coxless.metrics.catalogue import ITERATION, ITERATIONS, METRICS, WAITING, Key, Metric, Numbers
+from coxless.metrics.catalogue import (
+    ITERATION,
+    ITERATIONS,
+    METRICS,
+    PARTICIPANTS,
+    POSITION,
+    WAITING,
+    Key,
+    Metric,
+    Numbers,
+)
 from coxless.metrics.counts import COUNTS
 from coxless.metrics.sharing import Collected
 
@@ -27,6 +37,8 @@ class CrewCollector(Collector):
             more, newest = self._ranks.add_up()
             totals = {key: totals.get(key, 0.0) + more.get(key, 0.0) for key in totals | more}
             states = states | newest
+        if COUNTS.of_savepoints and (steps := [step for key, step in states.items() if key.metric == ITERATION.name]):
+            states = {Key(PARTICIPANTS.name, None): len(steps), **states, Key(POSITION.name, None): max(steps)}
         ranks = sorted({key.rank for key in totals | states if key.rank is not None})
         for metric in METRICS:
             if metric.kind == "gauge":

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from coxless.events import listeners
-from coxless.metrics.catalogue import Key, Metric, Numbers, additions
+from coxless.metrics.catalogue import PARTICIPANTS, Key, Metric, Numbers, additions
 from coxless.metrics.sharing import leave
 
 
@@ -49,6 +49,8 @@ class Counts:
 
     def event(self, name: str, details: Mapping[str, Any]) -> None:
         """Count an event. `coxless run` learns of it at once, since the process may end right after it."""
+        if name == "job_starting":
+            self.tell(PARTICIPANTS, None, details["world_size"])
         more = list(additions(name, details))
         for metric, label, amount in more:
             self.add(metric, self._rank if details["rank"] is None else details["rank"], [amount], label)

@@ -45,7 +45,8 @@ def leave(totals: Numbers, states: Numbers) -> None:
     path = os.path.join(folder, f"{_BEGAN:020}-{os.getpid()}.json")
     # A reader, or a kill, never sees half of a file. A signal handler may come in between and write one, too.
     draft = f"{path}.{next(_drafts)}"
-    text = json.dumps([[[*key, value] for key, value in numbers.items()] for numbers in (totals, states)])
+    rows = ([[*key, value] for key, value in numbers.items()] for numbers in (totals, states))
+    text = json.dumps([time.monotonic_ns(), *rows])
     try:
         os.makedirs(folder, mode=0o700, exist_ok=True)  # in a job of weeks something may have cleaned up
         with open(draft, "w", encoding="utf-8") as file:
@@ -64,17 +65,17 @@ class Collected:
         """Read nothing yet."""
         self._folder = folder
         self._lock = threading.Lock()
-        self._files: dict[str, tuple[int, Numbers, Numbers]] = {}
-        """By name: when it was written, and what was in it. Something may delete the file of a process that ended."""
+        self._files: dict[str, tuple[int, int, Numbers, Numbers]] = {}
+        """By name: its mtime, its monotonic time, and its numbers. Something may delete the file of a dead process."""
 
     def add_up(self) -> tuple[Numbers, Numbers]:
-        """Return the sums of all totals, and the newest states."""
+        """Return the sums of all totals, and each state from the process that has written last."""
         with self._lock:
             for path in self._folder.glob("*.json"):
                 self._read(path)
             totals: Numbers = {}
             states: dict[tuple[str, int | None], tuple[Key, float]] = {}
-            for _, (_, counted, told) in sorted(self._files.items(), key=lambda item: item[0]):
+            for _, _, counted, told in sorted(self._files.values(), key=lambda each: each[1]):
                 for key, value in counted.items():
                     totals[key] = totals.get(key, 0.0) + value
                 states |= {key[:2]: (key, value) for key, value in told.items()}
@@ -85,10 +86,8 @@ class Collected:
             written = path.stat().st_mtime_ns
             if path.name in self._files and self._files[path.name][0] == written:
                 return
-            totals, states = (
-                {Key(*key): float(value) for *key, value in numbers}
-                for numbers in json.loads(path.read_text(encoding="utf-8"))
-            )
+            at, *rows = json.loads(path.read_text(encoding="utf-8"))
+            totals, states = ({Key(*key): float(value) for *key, value in numbers} for numbers in rows)
         except FileNotFoundError:  # the run ends
             return
-        self._files[path.name] = (written, totals, states)
+        self._files[path.name] = (written, at, totals, states)

@@ -19,6 +19,11 @@ from coxless.stores.connection import Connection
 logger = logging.getLogger(__name__)
 
 
+def restart_key(rank: int) -> str:
+    """Return the key for the last member of this rank that its launcher restarts. Only `coxless status` reads it."""
+    return keys.published(f"restart_of_rank_{rank}")
+
+
 def mark_abandoned(connection: Connection, prefix: str, rank: int) -> None:
     """Write to the store that this rank will not be restarted, so that the others stop waiting for it.
 

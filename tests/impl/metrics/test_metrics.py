@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from torch.distributed import HashStore
 
 import coxless
@@ -26,10 +27,23 @@ from coxless.cli.crew_status.source import Source
 from coxless.errors import AddressError, CoxlessError
 from coxless.events import EVENTS, happened
 from coxless.metrics import serving, sharing
-from coxless.metrics.catalogue import _COUNTED, METRICS, PHASES, RECOVERY, UPDATES, Key, Metric, additions
+from coxless.metrics.catalogue import (
+    _COUNTED,
+    ITERATION,
+    METRICS,
+    PARTICIPANTS,
+    PHASES,
+    POSITION,
+    RECOVERY,
+    UPDATES,
+    Key,
+    Metric,
+    additions,
+)
 from coxless.metrics.counts import COUNTS, Counts
 from coxless.metrics.pace import Pace, Step
 from coxless.metrics.sharing import FOLDER, Collected
+from coxless.training import DataParallel
 from tests.impl.crews import crew_of, in_threads
 
 parser = pytest.importorskip("prometheus_client.parser", reason="prometheus-client is not installed")
@@ -207,6 +221,39 @@ def test_a_full_disk_stops_nobody_and_is_said_once(
     ]
 
 
+def gauges() -> tuple[float, float]:
+    from coxless.metrics.collector import CrewCollector
+
+    found = {sample.name: sample.value for family in CrewCollector().collect() for sample in family.samples}
+    return found["coxless_position"], found["coxless_participants"]
+
+
+@pytest.mark.slow
+def test_the_gauges_have_the_position_and_the_participants_of_data_parallel() -> None:
+    model = torch.nn.Linear(1, 1)
+    with coxless.join(HashStore(), rank=0, world_size=1) as crew:
+        for _ in DataParallel(crew, model, torch.optim.SGD(model.parameters())).steps(3):
+            model(torch.ones(1)).backward()
+    assert gauges() == (3, 1)
+
+
+def test_with_savepoints_the_gauges_have_the_furthest_step_and_the_ranks_of_all_machines() -> None:
+    COUNTS.of_savepoints = True
+    for rank, step in enumerate((7, 8)):
+        COUNTS.tell(ITERATION, rank, step)
+    assert gauges() == (8, 2)
+    happened("job_starting", logger, logging.INFO, "", world_size=6)
+    assert gauges() == (8, 6)
+
+
+def test_a_gauge_of_the_job_is_not_that_of_a_younger_process_that_has_died(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv(FOLDER, str(tmp_path))
+    for began, participants in ((2, 3), (1, 2)):
+        monkeypatch.setattr(sharing, "_BEGAN", began)
+        sharing.leave({}, {Key(PARTICIPANTS.name, None): participants})
+    assert Collected(tmp_path).add_up()[1] == {Key(PARTICIPANTS.name, None): 2}
+
+
 def test_the_page_has_every_metric_from_the_start() -> None:
     """A counter that appears with the value 1 is no increase for Prometheus."""
     with coxless.join(HashStore(), rank=0, world_size=1) as crew:
@@ -216,7 +263,7 @@ def test_the_page_has_every_metric_from_the_start() -> None:
     assert found[("coxless_iteration", "0")] == 1
     assert found[("coxless_run_info", crew.run_id)] == 1
     assert found[("coxless_advance_seconds_bucket", "+Inf", "0")] == found[("coxless_advance_seconds_count", "0")] == 1
-    names = {full_name(metric) for metric in METRICS if not metric.by_supervisor}
+    names = {full_name(metric) for metric in METRICS if not metric.by_supervisor and metric is not POSITION}
     assert names <= {re.sub("_(bucket|sum|count)$", "", name) for name, *_ in found}
 
 

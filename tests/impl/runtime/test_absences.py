@@ -1,6 +1,7 @@
 """One rank of a crew logs a long wait, a dropped rank and a lost store, and the end of each. The times are defaults."""
 
 import re
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -34,7 +35,7 @@ def in_iteration_3(site: Site, size: int = 3, **options: Any) -> list[Any]:
 
 def without_numbers(lines: list[Line]) -> list[tuple[int, str]]:
     """The lines, with N for the times and iterations that depend on the order of the threads."""
-    return [(rank, re.sub(r"(after|for|Iteration) [\d.]+", r"\1 N", text)) for rank, text in lines]
+    return [(rank, re.sub(r"(after|for|Iteration|was) [\d.]+", r"\1 N", text)) for rank, text in lines]
 
 
 @pytest.mark.parametrize(("victim", "speaker", "others"), [(1, 0, "0, 2"), (0, 1, "1, 2")])
@@ -43,7 +44,10 @@ def test_the_lowest_survivor_logs_the_wait_the_drop_and_the_return(site, victim,
     assert site.run(10) == []
     assert site.run(15) == [(speaker, SILENT.format(f"rank {victim}", "it"))]
     assert site.run(15) == [
-        (speaker, f"rank {victim} is dropped: no heartbeat for 30 s. Iteration 4 has ranks {others}")
+        (
+            speaker,
+            f"rank {victim} is dropped: no heartbeat for 30 s. Iteration 4 has ranks {others}. The pause was 30 s",
+        )
     ]
     start(site, victim)
     assert without_numbers(site.run(10)) == [(speaker, f"rank {victim} is back. Iteration N has ranks 0, 1, 2")]
@@ -100,7 +104,7 @@ def test_the_ranks_of_a_lost_machine_share_their_lines(site):
         site.clock.kill(process)
     assert site.run(40) == [
         (3, SILENT.format("ranks 0, 1, 2", "them")),
-        (3, "ranks 0, 1, 2 are dropped: no heartbeat for 30 s. Iteration 4 has ranks 3, 4"),
+        (3, "ranks 0, 1, 2 are dropped: no heartbeat for 30 s. Iteration 4 has ranks 3, 4. The pause was 30 s"),
     ]
 
 
@@ -134,24 +138,37 @@ def test_the_end_of_a_long_founding_is_logged(site):
     assert over == (1, "the wait for rank 0 is over after 40 s. Iteration 1 has ranks 1, 2")
 
 
-def test_a_rank_does_not_repeat_what_its_launcher_logs(site, tmp_path: Path):
-    """Ranks 0 and 1 have one launcher. That of rank 2 writes to another log."""
-
+def test_under_a_launcher_a_drop_and_a_return_have_one_line_each(site, tmp_path: Path):
     def launched(rank: int) -> Any:
-        local = {"LOCAL_RANK": str(rank % 2), "LOCAL_WORLD_SIZE": "2", "COXLESS_END_FILE": str(tmp_path / str(rank))}
+        local = {"LOCAL_RANK": str(rank), "LOCAL_WORLD_SIZE": "3", "COXLESS_END_FILE": str(tmp_path / str(rank))}
         return start(site, rank, environment=local)
 
     ranks = [launched(rank) for rank in range(3)]
     site.run(5)
     site.clock.kill(ranks[1])
-    assert site.run(40) == []
+    site.server.data.update({key: DEAD.encode() for key in site.server.data if "heartbeat_1." in key})
+    ((speaker, drop),) = site.run(5)
+    assert speaker == 0
+    assert re.fullmatch(
+        r"rank 1 is dropped: its process has ended. Iteration 4 has ranks 0, 2. The pause was \d+ ms", drop
+    )
     launched(1)
-    assert site.run(5) == []
-    site.clock.kill(ranks[2])
-    site.server.data.update({key: DEAD.encode() for key in site.server.data if "heartbeat_2." in key})
-    assert without_numbers(site.run(5)) == [
-        (0, "rank 2 is dropped: marked dead by a supervisor. Iteration N has ranks 0, 1")
-    ]
+    assert without_numbers(site.run(5)) == [(0, "rank 1 is back. Iteration N has ranks 0, 1, 2")]
+
+
+def test_a_rank_that_an_exception_makes_leave_is_dropped_and_the_failed_step_is_part_of_the_pause(site):
+    def loop(crew: Crew) -> None:
+        with suppress(KeyError), crew:
+            for iteration in crew.iterations():
+                site.clock.sleep(2)
+                if (crew.rank, iteration.number) == (1, 3):
+                    raise KeyError
+                crew.vote(iteration.number != 3)
+
+    for rank in range(3):
+        site.start(rank, loop)
+    ((_, drop),) = site.run(10)
+    assert re.fullmatch(r"rank 1 is dropped: it has raised KeyError. Iteration 4 has .* The pause was 2.\d s", drop)
 
 
 @pytest.mark.slow

@@ -240,10 +240,10 @@ def test_the_wait_for_a_dead_rank_is_logged_only_if_the_crew_needs_it(store, clo
     assert ("the wait for rank 1 is over after 30 s" in caplog.text) == logged
 
 
-def test_a_wait_names_neither_a_rank_that_is_logged_already_nor_one_of_this_launcher(store, caplog):
+def test_a_wait_names_no_rank_that_is_logged_already(store, caplog):
     absences = peers_of(store, size=6).absences
-    absences.long_silence, absences.launched = 10, [2]
-    for rank, silence in ((1, 10), (2, 10), (3, 9), (4, 8.5), (5, 11), (3, 12)):
+    absences.long_silence = 10
+    for rank, silence in ((1, 10), (3, 9), (4, 8.5), (5, 11), (3, 12)):
         absences.observe(member(rank), "1 1 0.000", silence)
     assert [each.partition(" in iteration 300")[0] for each in caplog.messages] == [
         "waiting for rank 1",
@@ -257,14 +257,14 @@ def changes(absences, *, joined=(), left=()):
 
 def test_each_dropped_rank_is_logged_with_its_cause_at_the_barrier_before(store, caplog):
     peers = peers_of(store, size=8)
-    peers.reads_reports, peers.absences.launched = True, [7]
+    peers.reads_reports = True
     store.data[keys.eviction(1)] = encode_note(Eviction(str(member(1)), K, "hung", "it hangs"))
     store.data |= {keys.heartbeat(member(2)): DEAD, keys.heartbeat(member(3)): LEFT}
     report_closed(Connection(store), member(4))
-    changes(peers.absences, left=[*map(member, range(1, 8))])
-    assert [each.removesuffix(". Iteration 301 has rank 0") for each in caplog.messages] == [
+    changes(peers.absences, left=[*map(member, range(1, 7))])
+    assert [each.removesuffix(". Iteration 301 has rank 0. The pause was 0 ms") for each in caplog.messages] == [
         "rank 1 is dropped: it hangs",
-        "rank 2 is dropped: marked dead by a supervisor",
+        "rank 2 is dropped: its process has ended",
         "rank 4 is dropped: connection closed",
         "ranks 5, 6 are dropped: no heartbeat for 30 s",
     ]
@@ -281,6 +281,24 @@ def test_a_rank_is_back_if_it_took_part_before_or_is_not_its_first_process(store
     ]
 
 
+def test_a_crew_of_replicas_speaks_of_replicas_and_one_that_leaves_is_dropped(store, caplog):
+    absences = peers_of(store).absences
+    absences.noun, store.data[keys.heartbeat(member(1))] = "replica", LEFT
+    changes(absences, joined=[Member(2, 2, "a")], left=[member(1)])
+    assert caplog.messages == [
+        "replica 1 is dropped: one of its ranks has ended. Iteration 301 has replica 0. The pause was 0 ms",
+        "replica 2 is back. Iteration 301 has replica 0",
+    ]
+
+
+def test_a_crew_within_a_replica_or_of_launchers_leaves_its_changes_to_the_launcher(store, caplog):
+    absences = peers_of(store).absences
+    absences.long_silence, absences.is_quiet = 10, True
+    absences.observe(member(1), "1 1 0.000", 20)
+    changes(absences, joined=[Member(2, 2, "a")], left=[member(1)])
+    assert caplog.messages == []
+
+
 # --- reports
 
 
@@ -290,7 +308,7 @@ def test_a_report_of_a_closed_connection_counts_only_for_ranks_that_watch_and_is
     for rank in (1, 2):
         report_closed(Connection(store), member(rank))
     assert not peers.suspects(member(1))
-    peers.reads_reports, peers.absences.launched = True, [2]
+    peers.reads_reports, peers.launched = True, [2]
     assert [peers.suspects(member(rank)) for rank in (1, 1, 2)] == [True] * 3
     assert caplog.messages == ["rank 1 has closed its connections: taken for dead"]
 

@@ -20,6 +20,7 @@ from tests.project.tiers.polling import until
 EXAMPLES = ROOT / "examples/protocol"
 README, TUTORIAL = "README.md", "docs/tutorial.md"
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("COXLESS", "PYTHONUNBUF"))}
+PAUSE = re.compile(r"\. The pause was [\d.]+ m?s")
 LONG_WAIT = "waiting for rank 1"
 
 
@@ -41,7 +42,7 @@ def test_the_pages_show_the_examples_as_they_are():
 def test_a_scenario_prints_what_the_tutorial_shows(name, place):
     def comparable(text):
         """The ranks print in any order, and a restart takes longer on a busy machine."""
-        return sorted(line for line in text.splitlines() if not line.startswith(LONG_WAIT))
+        return sorted(line for line in PAUSE.sub("", text).splitlines() if not line.startswith(LONG_WAIT))
 
     command = [sys.executable, str(EXAMPLES / name)]
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=240, check=False)
@@ -55,6 +56,7 @@ def test_a_scenario_prints_what_the_tutorial_shows(name, place):
 def test_the_scenario_of_a_lost_store_prints_what_the_tutorial_shows():
     def comparable(text):
         """Either survivor may restore the store, or both."""
+        text = PAUSE.sub("", text)
         lines = (line for line in text.splitlines() if line.startswith("[rank") and " is away " not in line)
         return {line.partition("] ")[2] if "restored" in line else line for line in lines if " is back" not in line}
 
@@ -67,7 +69,7 @@ def test_the_scenario_of_a_lost_store_prints_what_the_tutorial_shows():
 
 def without_moments(line):
     """The line without the step and iteration that the kill has hit, and without the loss there."""
-    return re.sub(r"(step|[Ii]teration|loss) \d([\d.e-]*\d)?", "…", line)
+    return re.sub(r"(step|[Ii]teration|loss) \d([\d.e-]*\d)?", "…", PAUSE.sub("", line))
 
 
 @pytest.mark.processes

@@ -19,7 +19,7 @@ from torch.distributed import Store, TCPStore
 from coxless._internal.processes import ProcessId
 from coxless.errors import CoxlessError, CrewEndedError, IterationTimeoutError, StoreUnreachableError, SupersededError
 from coxless.events import happened
-from coxless.metrics.catalogue import ITERATION, RUN
+from coxless.metrics.catalogue import ITERATION, PARTICIPANTS, RUN
 from coxless.metrics.counts import COUNTS
 from coxless.protocol import Decision, RankState, advance, enter, keys
 from coxless.protocol.notes import ProcessNote, parse_as
@@ -49,6 +49,7 @@ from coxless.runtime.moving import is_followed, is_on_a_lost_machine
 from coxless.runtime.peers.absences import long_silence
 from coxless.runtime.peers.deaths import DeathWatch, overdue_after
 from coxless.runtime.peers.releases import agree_on_release
+from coxless.runtime.peers.reports import error_key
 from coxless.runtime.permit_gate import Gate, announce, has_permits
 from coxless.runtime.predecessor import Predecessors
 from coxless.runtime.progress_check import ProgressCheck
@@ -123,6 +124,9 @@ class Crew:
         self._pid = os.getpid()
         self._before_leave = LeaveCallbacks()
         self._of_hosts = of_hosts
+        self._is_the_job = not of_hosts
+        """Whether the members are all ranks of the job."""
+        self._decided_at = began
         self._timeout = timing.timeout.total_seconds()
         self._over: CoxlessError | None = None
         silence = {
@@ -165,7 +169,8 @@ class Crew:
                 self._driver.predecessors = Predecessors(world.rank, interval, run.restarted)
             absences = self._absences = self._driver.peers.absences
             absences.long_silence = long_silence(timing.heartbeat_interval.total_seconds(), silence["timeout"])
-            absences.launched = range(MOST_RANKS) if of_hosts else launched_ranks(world.rank)
+            absences.is_quiet = of_hosts
+            self._driver.peers.launched = range(MOST_RANKS) if of_hosts else launched_ranks(world.rank)
             absences.on_wait = self._leave_fast_path
             self._driver.ask(partial(admission.check, token=token))
             claim = Claim(connection, run, address(store), **silence)
@@ -395,7 +400,8 @@ class Crew:
             self._over, self._fast = error, None
             raise
         made = iteration.committed and not iteration.rejoined
-        self._note_times((began, time.monotonic(), self._pace.in_collectives, iteration.number, made))
+        self._decided_at = time.monotonic()
+        self._note_times((began, self._decided_at, self._pace.in_collectives, iteration.number, made))
         # Last, with no call after it. An exception from a signal handler strikes either before it, and the next call
         # returns the iteration, or after it, and the caller has the iteration.
         self._iteration = iteration
@@ -469,7 +475,10 @@ class Crew:
         # The lowest rank that was also in the previous iteration cleans up, since it knows which members have left.
         first = next((member for member in participants if member not in iteration.joined), None)
         self._outage.first = self._of_hosts or iteration.index == 0
-        self._absences.decided(iteration, first=first == self.member and not iteration.rejoined)
+        pause = seconds if iteration.committed else time.monotonic() - self._decided_at  # a failed step is lost too
+        self._absences.decided(iteration, first=first == self.member and not iteration.rejoined, pause=pause)
+        if self._is_the_job:
+            COUNTS.tell(PARTICIPANTS, self.rank, len(participants))
         if first == self.member and not iteration.rejoined and (iteration.left or iteration.joined):
             self._housekeeper.delete(map(keys.heartbeat, iteration.left))
             self._housekeeper.sweep(iteration.number - 1, participants)
@@ -619,6 +628,8 @@ class Crew:
         self._tell_ending(error)
         if self._recorder is not None:
             self._recorder.left(error)
+        if isinstance(error, Exception) and self._iteration is not None:
+            self._housekeeper.publish(error_key(self.rank), f"{self.member} {ascii(type(error).__name__)[1:-1]}")
         self._housekeeper.leave(patience=patience)
         if last_out and self._iteration is not None and runs_server(self.store):
             others = [member for member in self._iteration.participants if member != self.member]

@@ -16,7 +16,7 @@ from coxless.protocol.variables import variable
 from coxless.runtime.config import Settings, Timing, World, world_from
 from coxless.runtime.crew.crew import Crew
 from coxless.runtime.crew.internals import watch_deaths
-from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, meet_launcher, tell_ending
+from coxless.runtime.launchers import JOB_STORE, Ending, cause_of, launched_ranks, meet_launcher, tell_ending
 from coxless.runtime.moving import follow, present_address
 from coxless.runtime.peers.links import loopback_variables, own_host
 from coxless.runtime.run_identity import Wanted, wanted_run
@@ -207,7 +207,9 @@ def join_within_host(
     settings.check()
     defaults = {field.name: (join.__kwdefaults__ or {})[field.name] for field in fields(Timing)}
     world, timing = world_from(rank, world_size, 1), settings.timing(**defaults | durations)
-    return _join(store, world, timing, wanted_run(None), as_host=True)
+    crew = _join(store, world, timing, wanted_run(None), as_host=True)
+    crew._is_the_job, crew._absences.is_quiet = False, bool(launched_ranks(world.rank))
+    return crew
 
 
 def join_from_env(**options: Unpack[JoinOptions]) -> Crew:

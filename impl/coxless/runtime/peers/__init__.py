@@ -11,7 +11,7 @@ releases.py    refuses ranks with an incompatible version of coxless
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import suppress
 
 from coxless.errors import CorruptStoreError, CrewEndedError
@@ -24,7 +24,7 @@ from coxless.runtime.abandoned_ranks import nobody_will_come
 from coxless.runtime.failure_detector import ALL_MONITOR, FailureDetector, is_monitor
 from coxless.runtime.peers.absences import Absences
 from coxless.runtime.peers.evictions import Evictions, may_evict
-from coxless.runtime.peers.reports import Report, report_on
+from coxless.runtime.peers.reports import Report, error_key, report_on
 from coxless.stores.connection import Connection
 from coxless.stores.outage import WARN_AFTER
 
@@ -53,6 +53,8 @@ class Peers:
         self.join_timeout = join_timeout
         self.reads_reports = False
         """Whether the ranks watch each other's connections, and report those that are closed or silent."""
+        self.launched: Container[int] = ()
+        """The ranks whose ends a launcher reports. Their closed connections are no suspicions."""
         self.is_on_a_lost_machine: Callable[[Member], bool] = lambda member: False
         self.absences = Absences(state, timeout=failure_detector.timeout)
         self.absences.cause_of_drop = self._cause_of_drop
@@ -130,7 +132,7 @@ class Peers:
         if report is None:
             return False
         self._causes[member.rank] = (member, self._state.record.iteration, report.value)
-        if self._reported.get(member.rank) != (member, report) and member.rank not in self.absences.launched:
+        if self._reported.get(member.rank) != (member, report) and member.rank not in self.launched:
             self._reported[member.rank] = (member, report)
             self._tell_suspicion(member, "has closed its connections" if report is Report.CLOSED else "is unreachable")
         return True
@@ -146,8 +148,11 @@ class Peers:
             if (known := self._causes.get(member.rank)) is not None and known[:2] == (member, barrier):
                 return known[2]
             heartbeat = self._connection.read(keys.heartbeat(member))
-            if heartbeat in (DEAD, LEFT):
-                return "marked dead by a supervisor" if heartbeat == DEAD else None
+            if heartbeat == DEAD:
+                return "its process has ended"
+            if heartbeat == LEFT:
+                who, _, error = (self._connection.read(error_key(member.rank)) or "").partition(" ")
+                return f"it has raised {printable(error[:100])}" if who == str(member) else None
             if self.reads_reports and (report := report_on(self._connection, member, heartbeat)):
                 return report.value
             if heartbeat is None and self.is_on_a_lost_machine(member):

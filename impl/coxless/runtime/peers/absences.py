@@ -7,7 +7,7 @@ Python prints no lower level for a script that has not configured logging.
 import logging
 import math
 import time
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 
 from coxless._internal.words import ranks_named, span
 from coxless.protocol import RankState
@@ -35,8 +35,10 @@ class Absences:
         self._state, self._timeout = state, timeout
         self.long_silence = math.inf
         """Seconds without a heartbeat after which the wait for a member is logged."""
-        self.launched: Container[int] = ()
-        """The ranks whose ends and restarts this process's launcher logs."""
+        self.noun = "rank"
+        """What the log calls a member."""
+        self.is_quiet = False
+        """Whether dead members and changes are left out, since a launcher logs them in the terms of the job."""
         self.on_wait: Callable[[], object] = bool
         """Called when a wait is logged. `decided` must then get the next iteration, which the fast path would skip."""
         self.cause_of_drop: Callable[[Member, int], str | None] = lambda member, iteration: None
@@ -84,28 +86,30 @@ class Absences:
         self._open([member], waited)
         return True
 
-    def decided(self, iteration: Iteration, *, first: bool) -> None:
+    def decided(self, iteration: Iteration, *, first: bool, pause: float = 0.0) -> None:
         """Log which ranks were dropped or are back in a newly agreed iteration, and which logged waits have ended.
 
         Args:
             iteration: The iteration that this rank has just reached.
             first: Whether this is the lowest rank that also took part in the iteration before. Only that rank logs who
                 was dropped or is back.
+            pause: How long (s) this rank has made no progress before it.
         """
         waits, self._logged = self._logged, {}
-        named = self._log_changes(iteration) if first else set()
+        named = self._log_changes(iteration, pause) if first and not self.is_quiet else set()
         self._known.update(member.rank for member in iteration.joined)
         if over := {member.rank: since for member, since in waits.items() if member.rank not in named}:
             waited = span(time.monotonic() - min(over.values()), fine=True)
-            logger.warning("the wait for %s is over after %s. %s", ranks_named(sorted(over)), waited, _crew(iteration))
+            ranks = ranks_named(sorted(over), self.noun)
+            logger.warning("the wait for %s is over after %s. %s", ranks, waited, self._crew(iteration))
 
     def founding_waits(self, absent: list[int], waited: float, join_timeout: float) -> None:
         """Log that the job's first iteration is still waiting for the `absent` ranks."""
         self._open([Member(rank, 0, "") for rank in absent], waited)
         logger.warning(
-            "founding has waited %.0f s for ranks %s: they were not started, or have not come to their first "
+            "founding has waited %.0f s for %ss %s: they were not started, or have not come to their first "
             "iteration. It goes on without them after %g s",
-            *(waited, absent[:20], join_timeout),
+            *(waited, self.noun, absent[:20], join_timeout),
         )
 
     def _follow_iteration(self) -> None:
@@ -114,7 +118,7 @@ class Absences:
             self._silence, self._ended, self._quiet = {}, {}, set()
 
     def _has_to_log(self, member: Member) -> bool:
-        return member not in self._logged and member.rank not in self.launched and self._is_first()
+        return member not in self._logged and not self.is_quiet and self._is_first()
 
     def _is_first(self) -> bool:
         """Return whether this rank is the one to log missing ranks, which it is if all lower ranks are missing.
@@ -140,32 +144,35 @@ class Absences:
         self.on_wait()
 
     def _log_wait(self, missing: Iterable[Member], waited: float, why: str) -> None:
-        members = sorted(each for each in missing if each not in self._logged and each.rank not in self.launched)
+        members = sorted(each for each in missing if each not in self._logged)
         self._open(members, waited)
         them = "it" if len(members) == 1 else "them"
         outlook = f"The crew goes on without {them} after {self._timeout:g} s (heartbeat_timeout)"
         if self._too_few_without([*self._logged, *self._ended]):
             outlook = f"The crew cannot go on without {them}: min_ranks is {self._state.min_ranks}"
-        ranks = ranks_named([member.rank for member in members])
+        ranks = ranks_named([member.rank for member in members], self.noun)
         logger.warning("waiting for %s in iteration %d: %s. %s", ranks, self._iteration, why, outlook)
 
-    def _log_changes(self, iteration: Iteration) -> set[int]:
+    def _log_changes(self, iteration: Iteration, pause: float) -> set[int]:
         """Log who was dropped and who is back, in one line for each cause. Returns the ranks that were named."""
         joined, left = ({member.rank for member in members} for members in (iteration.joined, iteration.left))
         news: dict[str, list[int]] = {}
         for member in iteration.left:
-            if member.rank not in joined and member.rank not in self.launched:
+            if member.rank not in joined:
                 cause = self.cause_of_drop(member, iteration.number - 1)
+                if cause is None and self.noun != "rank":  # a host also leaves when it has lost a rank
+                    cause = "one of its ranks has ended"
                 if cause is not None:
                     news.setdefault(f"dropped: {cause}", []).append(member.rank)
         for rank, number, _ in iteration.joined:
-            if rank not in self.launched and (number > 1 or rank in self._known):
+            if number > 1 or rank in self._known:
                 news.setdefault("back after a restart" if rank in left else "back", []).append(rank)
         for what, ranks in news.items():
             verb = "is" if len(ranks) == 1 else "are"
-            logger.warning("%s %s %s. %s", ranks_named(ranks), verb, what, _crew(iteration))
+            cost = f". The pause was {span(pause, fine=True)}" * what.startswith("dropped")
+            logger.warning("%s %s %s. %s%s", ranks_named(ranks, self.noun), verb, what, self._crew(iteration), cost)
         return {rank for ranks in news.values() for rank in ranks}
 
-
-def _crew(iteration: Iteration) -> str:
-    return f"Iteration {iteration.number} has {ranks_named([member.rank for member in iteration.participants])}"
+    def _crew(self, iteration: Iteration) -> str:
+        ranks = [member.rank for member in iteration.participants]
+        return f"Iteration {iteration.number} has {ranks_named(ranks, self.noun)}"

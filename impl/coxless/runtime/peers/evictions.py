@@ -88,17 +88,16 @@ class Evictions:
     def tell(self, member: Member, mark: Eviction) -> None:
         """Log that the member was evicted (dropped while still alive), once for each eviction record, `mark`.
 
-        The level is WARNING if the same `coxless run` started this rank and the member. Otherwise it is INFO, since the
-        log of membership changes has a warning already.
+        The level is INFO where the log of membership changes has a warning already.
         """
         if self._told.get(member.rank) != mark[:2]:
             self._told[member.rank] = mark[:2]
             happened(
                 "evicted",
                 logger,
-                logging.WARNING if member.rank in self._absences.launched else logging.INFO,
-                "rank %d is evicted: %s",
-                *(member.rank, printable(mark.reason)),
+                logging.WARNING if self._absences.is_quiet else logging.INFO,
+                "%s %d is evicted: %s",
+                *(self._absences.noun, member.rank, printable(mark.reason)),
                 rank=self._state.rank,
                 suspect=member.rank,
                 cause=printable(mark.cause),
@@ -170,8 +169,8 @@ class Evictions:
                 "waiting",
                 logger,
                 logging.WARNING if announces else logging.INFO,
-                "waiting for rank %d: %s",
-                *(member.rank, printable(told)),
+                "waiting for %s %d: %s",
+                *(self._absences.noun, member.rank, printable(told)),
                 rank=self._state.rank,
                 suspect=member.rank,
                 seconds=note.quiet,

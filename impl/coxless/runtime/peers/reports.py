@@ -46,3 +46,8 @@ def report_on(connection: Connection, member: Member, heartbeat: str | None) -> 
 def report_key(rank: int) -> str:
     """Return the store key under which other ranks report that this rank's process or machine is gone."""
     return keys.published(f"closed_of_rank_{rank}")
+
+
+def error_key(rank: int) -> str:
+    """Return the store key for the last member of this rank that an exception has made leave, and for its class."""
+    return keys.published(f"error_of_rank_{rank}")

@@ -128,7 +128,7 @@ def _tell_of_losses(context: Context) -> None:
         ended = [row.rank for row in context.participants.rows if source.position >= row.total]
         context.warn_once("ranks %s made all updates that were asked for, and leave", ended)
     anew = not now.holds and not context.settings.are_held
-    if source.position and now.first and anew:
+    if source.position and now.first and context.replica.index == 0 and anew:
         context.warn_once(
             "this rank is the first participant from position %d on, and the variables of its script have begun "
             "anew. Give those that last, such as the best score or a patience, to keep()",

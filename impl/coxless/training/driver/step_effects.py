@@ -5,6 +5,8 @@ import time
 
 from coxless._internal.trees.digests import WHOLE, kind_of
 from coxless.errors import CollectiveError, NoProgressError
+from coxless.metrics.catalogue import POSITION
+from coxless.metrics.counts import COUNTS
 from coxless.training.driver import last_state
 from coxless.training.driver.attempt import Attempt
 from coxless.training.driver.context import FLUSH, Context
@@ -142,6 +144,7 @@ def applied(context: Context) -> Event:
     """
     state, first, context.trained = context.state, not context.trained, True
     context.tell("applied", position=state.position)  # before the check: an observer may change registered objects
+    COUNTS.tell(POSITION, None, state.position)
     if context.machine.first:
         context.progress.reached(state.position, context.policy.start_over_until)
     if not context.memory.is_written and state.position > context.policy.start_over_until:

@@ -1,6 +1,7 @@
 """Runs script.py under one real launcher for each replica, and compares the outcome with a single process."""
 
 import json
+import re
 import sys
 from pathlib import Path
 
@@ -85,5 +86,6 @@ class Job:
         sizes, full = self.replicas_by_update(survivor), self.shape[0]
         assert made == list(range(self.options["steps"]))
         assert (sizes[at - 1], min(sizes[at], sizes[at + 1]), sizes[made[-1]]) == (full, full - 1, full)
-        assert " is dropped. Iteration " in self.output and " has joined. Iteration " in self.output
+        for news in ("is dropped: ", "is back"):
+            assert re.search(rf"(replica|host)s? [\d, ]+{news}", self.output)
         self.check()

@@ -38,9 +38,10 @@ FAULTS: tuple[Fault, ...] = (
         "the fast path skips the line that ends a wait",
         (f"{ABSENCES}test_a_wait_in_a_collective_ends_in_the_log_although_the_barrier_sees_no_trouble",)),
     Fault("runtime.peers.absences:Absences._has_to_log",
-        "member.rank not in self.launched", "True",
+        "not self.is_quiet", "True",
         "a rank repeats what its launcher logs of a dead rank",
-        (f"{ABSENCES}test_a_rank_does_not_repeat_what_its_launcher_logs",)),
+        ("impl/runtime/test_peers.py::"
+         "test_a_crew_within_a_replica_or_of_launchers_leaves_its_changes_to_the_launcher",)),
     # --- runtime.crew
     Fault("runtime.crew.crew:Crew.__init__",
         "2 * timing.patience.total_seconds() + 1.0", "float('inf')",
