@@ -516,6 +516,8 @@ class _Log:
             self(self._checkpoint)
         if event.code == 0 or name in ("savepoint_failed", "checkpoint_failed", "resume_differs"):
             return  # "finished" follows; a failure that matters is a warning
+        if name == "rank_marked_dead" or (name == "store_started" and event.replica is not None):
+            return  # the ranks log the drop; only the job's store is of use to `coxless status`
         if name in ("savepoint_committed", "checkpoint_saved") and not self._stopping:
             if event.at < self._printed.get(name, -60.0) + 60.0:
                 self._checkpoint = event if name == "checkpoint_saved" else self._checkpoint

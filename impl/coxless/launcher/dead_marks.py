@@ -7,7 +7,7 @@ import bisect
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -19,8 +19,8 @@ from coxless.protocol import keys
 from coxless.protocol.keys import without_run
 from coxless.protocol.operations import ConnectionBroken
 from coxless.protocol.text import printable
-from coxless.protocol.values import DEAD, LEFT
-from coxless.runtime.abandoned_ranks import mark_abandoned, unmark_abandoned
+from coxless.protocol.values import DEAD, LEFT, parse_member
+from coxless.runtime.abandoned_ranks import mark_abandoned, restart_key, unmark_abandoned
 from coxless.runtime.run_identity import parse_run, prefix_of
 from coxless.stores.address import redacted
 from coxless.stores.connect import connect
@@ -186,6 +186,11 @@ class DeadMarker:
         if named := tuple(tokens):
             self._push(0.0, "", partial(self._mark_early, named), until=time.monotonic())
 
+    def announce_restart(self, tokens: Sequence[str]) -> None:
+        """Tell `coxless status` that the process with these members will have a successor. Does not block."""
+        if tokens:
+            self._push(0.0, "", partial(self._announce_restart, tokens[-1]))
+
     def abandon(self, rank: int) -> None:
         """Tell the crew that this rank will not be restarted. Does not block."""
         self._push(0.0, f"rank {rank} could not be marked as abandoned", partial(self._abandon, rank))
@@ -257,6 +262,12 @@ class DeadMarker:
 
     def _mark_early(self, tokens: tuple[str, ...], connection: Connection) -> bool:
         self._early[tokens] = mark_dead(connection, tokens)
+        return True
+
+    def _announce_restart(self, token: str, connection: Connection) -> bool:
+        member = without_run(token)
+        connection.set(token.removesuffix(member) + restart_key(parse_member(member).rank), member)
+        connection.ping()
         return True
 
     def _abandon(self, rank: int, connection: Connection) -> bool:

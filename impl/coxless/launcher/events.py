@@ -57,6 +57,8 @@ class Event:
     detail: str = ""
     event: str = ""
     """Of the kind SAVEPOINTS: its name."""
+    replica: int | None = None
+    """With `--sharded`: the replica that it is about. None for the job's store."""
 
     @property
     def name(self) -> str:
@@ -71,6 +73,10 @@ class Event:
         subject = "the run" if self.rank is None else f"rank {self.rank}"
         if self.kind.startswith(_HELPERS):
             subject = f"the {self.kind.partition('_')[0]}"
+        if self.replica is not None and self.kind is Kind.REGROUPING:
+            return f"replica {self.replica} restarts its ranks together, since one of them has ended"
+        if self.replica is not None and self.rank is None:
+            subject = f"{subject} of replica {self.replica}".removeprefix("the run of ")
         how = ""
         if self.kind is Kind.EXITED:
             how = f" by {_signal_name(self.signal)}" if self.signal is not None else f" with code {self.code}"

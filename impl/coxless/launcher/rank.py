@@ -6,7 +6,7 @@ import re
 import signal
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from coxless._internal.pytorch.error_texts import watchdog_error
 from coxless._internal.stacks import STACK_SIGNAL
 from coxless.launcher.dead_marks import DeadMarker
 from coxless.launcher.events import NEVER_JOINED, Kind, RestartPolicy
-from coxless.launcher.rank_process import RankProcess
+from coxless.launcher.rank_process import RankProcess, state_of
 from coxless.launcher.watch.restarts import Restarts
 from coxless.protocol.notes import Members
 from coxless.runtime.launchers import REFUSED, REPLACED, Ending, read_ending, read_members
@@ -81,6 +81,7 @@ class Rank:
         """Its last process, until its group is known to be empty."""
         self._pid: int | None = None
         self._ran = 0.0
+        self._tokens: Sequence[str] = ()
         self._why_ended: str | None = None
         """With savepoints: what the event says at the end of its process."""
         self._policy = policy
@@ -179,6 +180,9 @@ class Rank:
             self.hang = None
         if (hang := self.hang) is not None and hang.token == self.token:
             self._report(Kind.HUNG, self.number, pid=process.pid, detail=hang.reason)
+            if state_of(hang.pid) == "T":  # woken for its stacks, it would rejoin, and fail another step
+                self._signals = [(now, signal.SIGKILL)]
+                return
             if hang.pid == process.pid:
                 process.signal(STACK_SIGNAL)
             else:
@@ -212,7 +216,7 @@ class Rank:
             return True
         self.process, self.token, self._reaped = None, None, process
         code, number = _exit_status(process.returncode)
-        tokens = process.tokens()
+        tokens = self._tokens = process.tokens()
         self.joined |= bool(tokens)
         self.on_members(read_members(self._end_file, tokens))
         self.returncode, self._pid, self._ran = process.returncode, process.pid, time.monotonic() - process.started
@@ -249,6 +253,8 @@ class Rank:
             self._report(Kind.GAVE_UP, self.number, code=code, signal=number, detail=detail)
         else:
             self.restart_at = time.monotonic() + delay.total_seconds()
+            if self.marker is not None:
+                self.marker.announce_restart(self._tokens)
 
     def give_up(self, detail: str) -> None:
         """Cancel the restart that the rank waits for, if it does."""

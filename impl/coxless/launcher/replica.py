@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from coxless.errors import CoxlessError
 from coxless.launcher.dead_marks import DeadMarker, connection_to, expect_ranks
+from coxless.launcher.event_log import EventLog
 from coxless.launcher.events import Event, Kind
 from coxless.launcher.output import OnLine, print_line
 from coxless.launcher.rank import Hang, Rank
@@ -102,7 +103,8 @@ class ReplicaSupervisor(Supervisor):
             run_id=f"replica{replica.number}-{uuid.uuid4().hex[:8]}",
             **options,
         )
-        self._replica = replica
+        self._replica, self._replica_number = replica, replica.number
+        self._job_events = EventLog(on_event)  # not recorded: the recording is about this replica's own store
         self._job_store = replica.store and normalized(replica.store)
         if self._job_store is not None:
             parse(self._job_store)
@@ -115,7 +117,7 @@ class ReplicaSupervisor(Supervisor):
         """As `Supervisor.start`, after the job's store is there."""
         try:
             if self._job_store is None:
-                self._job_server = SupervisedServer(*self._job_address, self._report)
+                self._job_server = SupervisedServer(*self._job_address, self._report_job_store)
                 self._job_server.start()
                 self._job_store = self._job_server.server.address
             token = self._auth_token = self._auth_token or read_token({**os.environ, **self._environment})
@@ -133,6 +135,7 @@ class ReplicaSupervisor(Supervisor):
         super().start()
         assert self._watcher is not None
         self._watcher.groups.despite_a_crew = True  # the ranks of a sharded model have a process group of their own
+        self._watcher.groups.first_rank = self._replica.number * len(self._ranks)
         if self._replica.replicas > 1:
             threading.Thread(target=self._warn_of_a_group_of_all, name="coxless-group-hint", daemon=True).start()
 
@@ -184,8 +187,11 @@ class ReplicaSupervisor(Supervisor):
 
     def _report(self, kind: Kind, rank: int | None = None, **details: Any) -> None:
         if kind is Kind.EXITED and rank == 0 and self._delegate is not None:
-            self._delegate.leader_ended()
+            self._delegate.leader_ended(restarts=self._shutdown is None)
         super()._report(kind, rank, **details)
+
+    def _report_job_store(self, kind: Kind, *, pid: int | None = None, detail: str = "") -> None:
+        self._job_events.report(Event(kind, time.monotonic(), pid=pid, detail=detail))
 
     def _close(self) -> None:
         if self._delegate is not None:
@@ -206,13 +212,13 @@ class _Delegate:
         self.marker = DeadMarker(address, lambda rank, tokens: None, run_id=run_id)
         self._hangs = Hangs([host])
         self._wake = threading.Event()
-        self._leader_ended = self._closing = False
+        self._leader_ended = self._restarts = self._closing = False
         self._thread = threading.Thread(target=self._run, name="coxless-replica", daemon=True)
         self._thread.start()
 
-    def leader_ended(self) -> None:
+    def leader_ended(self, *, restarts: bool) -> None:
         """Have the member marked dead: no rank may be left here that could do so."""
-        self._leader_ended = True
+        self._restarts, self._leader_ended = restarts, True
         self._wake.set()
 
     def close(self, *, for_good: bool) -> None:
@@ -255,6 +261,7 @@ class _Delegate:
             return
         if ended:
             self.marker.mark(host.number, [host.token])
+            self.marker.announce_restart([host.token] * self._restarts)
         self._hangs.look(connection, seconds)
         hang, host.hang = host.hang, None
         # The ranks of a host notice when one of them hangs. When all do, only the other hosts can tell.

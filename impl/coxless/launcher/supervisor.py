@@ -179,6 +179,7 @@ class Supervisor:
         self._auth_token: AuthToken | None = None
         self._console: Console | None = None
         """`coxless run` sets it. Without one the ranks have pipes, and no input."""
+        self._replica_number: int | None = None
         self._stops = 0
         self._marker: DeadMarker | None = None
         self._watcher: Watcher | None = None
@@ -655,4 +656,5 @@ class Supervisor:
     ) -> None:
         restarts = 0 if rank is None else self._ranks[rank].restarts.count
         rank = None if rank is None else self._number_of(rank)
-        self._events.report(Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail))
+        event = Event(kind, time.monotonic(), rank, pid, restarts, code, signal, detail, replica=self._replica_number)
+        self._events.report(event)

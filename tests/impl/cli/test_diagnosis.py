@@ -226,3 +226,9 @@ def test_ranks_that_wait_for_a_return_are_not_taken_for_slow() -> None:
     waiting = stuck(beats={2: 2}, notes=notes).waiting
     assert waiting is not None
     assert (waiting.ranks, waiting.reason) == ((3,), "the ranks of iteration 17 wait for rank 3 to come back")
+
+
+def test_a_rank_that_restarts_is_not_advised_to_be_started() -> None:
+    notes = {rank: note(rank, min_ranks=3) for rank in range(3)}
+    waiting = stuck(arrived="01", beats={2: "dead"}, notes=notes, restarted=frozenset(["2.1-ab"])).waiting
+    assert waiting is not None and waiting.reason.endswith("(rank 2 restarting)") and not waiting.advice

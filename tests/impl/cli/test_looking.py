@@ -18,12 +18,17 @@ from coxless.cli.crew_status.look import Look, look_at
 from coxless.cli.crew_status.observation import observe
 from coxless.cli.crew_status.source import Reading, Source
 from coxless.errors import CorruptStoreError, StoreUnreachableError
+from coxless.launcher.dead_marks import DeadMarker
+from coxless.launcher.events import backoff
+from coxless.launcher.rank import Rank
 from coxless.protocol import keys
 from coxless.protocol.notes import ProcessNote, encode_note, parse_note
+from coxless.runtime.run_identity import prefix_of
 from coxless.stores.etcd.kind import EtcdStoreKind
 from coxless.stores.server import StoreServer, start_server
 from coxless_traces.testkit.proxy import Proxy
 from tests.conftest import RUN, NewRun
+from tests.impl.cli.test_diagnosis import screen
 from tests.impl.crews import crew_of, in_threads, inside, stopped
 from tests.project.tiers.polling import PATIENCE, until
 
@@ -42,6 +47,25 @@ def any_address(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 def look(address: str) -> Look:
     with closing(Source(address)) as source:
         return source.ask(look_at)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("restarts", "state", "shown"), [(1, "pending", "restarting"), (0, "never", "never again")])
+def test_a_rank_that_restarts_is_told_from_one_that_was_given_up_until_it_is_back(tmp_path, restarts, state, shown):
+    def report():
+        return report_on(observe(None, look(address), 0.0), address)
+
+    address = f"file://{tmp_path}/store"
+    with crew_of(address, 0, 1) as crew:
+        crew.advance()
+    rank = Rank(0, backoff(restarts), lambda *_, **__: None)
+    rank.marker, rank._tokens = DeadMarker(address, print), [f"{prefix_of(crew.run_id)}{crew.member}"]
+    rank.failed(1, None)
+    rank.marker.close()
+    assert [each.restart for each in report().processes] == [state] and shown in screen(report(), width=120)
+    with coxless.join(address, rank=0, world_size=1, run_id=crew.run_id) as crew:
+        crew.advance()
+        assert [each.restart for each in report().processes] == [None]
 
 
 @pytest.mark.slow

@@ -58,6 +58,8 @@ def test_a_loop_on_a_crew_of_hosts_survives_a_kill(machines, tmp_path):  # noqa:
     launchers = start(0), start(1)
     assert machines.finish(*launchers) == dict.fromkeys(range(4), f"result {sum(1.5 + each for each in range(12))}")
     assert "rank 3 restarted" in launchers[1].output
+    assert not any("the store started" in each.output for each in launchers), "the job has a given one"
+    assert launchers[0].output.count("replica 1 is back") == 1 and "rank 1 is back" not in launchers[1].output
 
 
 @pytest.mark.processes

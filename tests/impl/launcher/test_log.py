@@ -10,7 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from coxless.cli import main
+from coxless.cli.run_command import _Log
 from coxless.launcher import rendezvous, supervisor  # noqa: F401  (it imports a subclass of the real Supervisor)
+from coxless.launcher.replica import Replica, ReplicaSupervisor
 from coxless.launcher.supervisor import Kind, Supervisor
 
 pytestmark = pytest.mark.slow
@@ -59,6 +61,24 @@ def test_a_stop_is_acknowledged_while_no_rank_runs_unless_the_job_is_over(is_ove
     job.request_stop(130)
     job.stop()
     assert list(map(str, events)) == ["the run is being stopped"] * (not is_over)
+
+
+def test_the_launcher_of_a_replica_speaks_of_it_and_names_one_store_and_no_internal_id():
+    said = []
+    job = ReplicaSupervisor(["true"], Replica(1, 2, None, "job"), ranks=2, on_event=_Log(Mock(say=said.append)))
+    job._report_job_store(Kind.STORE_STARTED, detail="node:29400")
+    job._report(Kind.STORE_STARTED, detail="127.0.0.1:4000")
+    job._report(Kind.EXITED, 1, signal=9)
+    job._marked(1, ("1.1-1646d423",))
+    for kind in (Kind.REGROUPING, Kind.STORE_DIED, Kind.STOPPING):
+        job._report(kind)
+    assert list(map(str, said)) == [
+        "the store started: node:29400",
+        "rank 3 ended by SIGKILL",
+        "replica 1 restarts its ranks together, since one of them has ended",
+        "the store of replica 1 died",
+        "replica 1 is being stopped",
+    ]
 
 
 @pytest.mark.parametrize(

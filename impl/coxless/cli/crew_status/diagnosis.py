@@ -153,8 +153,9 @@ def _at_the_barrier(seen: Observation, members: list[Process], k: int) -> Waitin
     if here and len(here) < minimum and len(gone) == len(absent):
         ranks = [process.rank for process in gone]
         reason = f"iteration {k + 1} waits for more ranks: {len(here)} present, min_ranks is {minimum}"
-        reason += f" ({ranks_named(ranks)} died or left)" if ranks else ""
-        return Waiting(tuple(ranks), seen.waited, reason, ("Start the ranks that are missing again.",))
+        coming = bool(gone) and all(process.restart == "pending" for process in gone)
+        reason += f" ({ranks_named(ranks)} {'restarting' if coming else 'died or left'})" if ranks else ""
+        return Waiting(tuple(ranks), seen.waited, reason, ("Start the ranks that are missing again.",) * (not coming))
     if absent:
         # The other absent ones may wait for these in a collective.
         absent = [p for p in absent if p.heartbeat != "beating" or (p.loop_quiet or 0) >= QUIET] or absent

@@ -23,6 +23,7 @@ from coxless.protocol.values import (
     parse_record,
     parse_signatures,
 )
+from coxless.runtime.abandoned_ranks import restart_key
 from coxless.runtime.housekeeping import replaced_of
 from coxless.runtime.run_identity import parse_run, prefix_of
 
@@ -43,6 +44,7 @@ _OF_A_RANK: Mapping[str, Callable[[int], str]] = {
     "note": keys.process_note,
     "incarnation": keys.incarnation,
     "abandoned": keys.abandoned,
+    "restart": restart_key,
     "eviction": keys.eviction,
     "health": lambda rank: keys.published(health_of(rank)),
     "storage": lambda rank: keys.published(f"training_storage_of_rank_{rank}"),
@@ -72,6 +74,8 @@ class Look(NamedTuple):
     """By rank."""
     abandoned: frozenset[int] = frozenset()
     """The ranks that their supervisor will not start again."""
+    restarted: frozenset[str] = frozenset()
+    """The members that have ended, and whose ranks their supervisor starts again."""
     told: Mapping[str, str] = frozendict()
     """What `coxless.training` or the launcher has published, by name."""
     evictions: Mapping[int, Eviction] = frozendict()
@@ -186,7 +190,8 @@ def _with_processes(look: Look, read: Read, names: list[str] | None) -> Look:
     return look._replace(
         heartbeats=heartbeats,
         notes=_parsed(ProcessNote, texts["note"]),
-        abandoned=frozenset(texts["abandoned"]),
+        abandoned=frozenset(rank for rank, n in texts["abandoned"].items() if n == texts["incarnation"].get(rank, "0")),
+        restarted=frozenset(texts["restart"].values()),
         evictions=_parsed(Eviction, texts["eviction"]),
         health=_parsed(HealthReport, texts["health"]),
         storage=texts["storage"],

@@ -42,6 +42,8 @@ class Process:
     others in `advance`."""
     loop_place: str | None
     """The line of the user's code at which its training loop was then."""
+    restart: Literal["pending", "never"] | None
+    """What its launcher does since the process has ended. None: no launcher has seen it end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,6 +252,7 @@ def _process(seen: Observation, member: Member, holds: bool | None) -> Process:
         arrived_for=seen.at - seen.arrived[member] if member in seen.arrived else None,
         loop_quiet=None if note is None or note.waits else note.quiet,
         loop_place=note.place or None if note is not None else None,
+        restart="never" if member.rank in look.abandoned else "pending" if str(member) in look.restarted else None,
     )
 
 

@@ -184,6 +184,8 @@ def _barrier(process: Process) -> str:
 
 
 def _part(process: Process) -> str:
+    if process.restart is not None:
+        return "restarting" if process.restart == "pending" else "never again"
     if process.takes_part:
         return "yes" if process.holds_state else "gets the state"
     return "joins" if process.arrived_for is not None else "no"

@@ -38,6 +38,8 @@ class Evidence(NamedTuple):
     """For how long every member of the crew has been gone."""
     stopped: bool = False
     """By SIGSTOP or a debugger."""
+    frozen: bool = False
+    """By a signal, at the last look too. A machine that is continued may wake its launcher a moment earlier."""
 
 
 def why_hung(seen: Evidence) -> str | None:
@@ -45,6 +47,8 @@ def why_hung(seen: Evidence) -> str | None:
     note = seen.note
     where = f", at {note.place}" if note.place else ""
     beats = seen.silent < 2 * note.heartbeat_interval + 1.0
+    if seen.frozen and not seen.listed and seen.beat != LEFT:
+        return "a signal has stopped it, and the crew goes on without it"
     if seen.beat == LEFT or (seen.stopped and seen.silent < note.timeout):
         return None
     if seen.eviction is not None and seen.eviction.cause == HUNG and note.quiet > 0 and not note.waits:
@@ -167,8 +171,10 @@ def _gathered(view: CrewView, member: Member, before: Evidence | None, seconds: 
     if eviction is not None and note.first > eviction.iteration:
         eviction = None
     seen = updated(before, note, eviction, view.read(keys.heartbeat(member)), seconds)
+    state = state_of(note.pid)
     return seen._replace(
         listed=listed,
         ended_for=before.ended_for + seconds if seen.silent and not listed and view.ended else 0.0,
-        stopped=state_of(note.pid) in ("T", "t"),
+        stopped=state in ("T", "t"),
+        frozen=state == "T" and before.stopped,
     )

@@ -64,6 +64,8 @@ class ProcessGroups:
         """`patience`: how long (s) to wait for the ranks of other launchers to be down."""
         self.broken: Break | None = None
         self.despite_a_crew = False
+        self.first_rank = 0
+        """The number in the job of the group's rank 0."""
         self._ranks = list(ranks)
         self._world_size = world_size
         self._patience = patience
@@ -143,7 +145,7 @@ class ProcessGroups:
         present = connection.read(ROUND) or ""
         lost = [rank.number for rank in self._ranks if rank.ended is Kind.GAVE_UP]
         if lost:
-            broken.hopeless = _without(lost[0], "will not be restarted")
+            broken.hopeless = self._without(lost[0], "will not be restarted")
             self._mark(connection, ENDED)
         elif " " not in present:
             # Mark, then read: whoever breaks this round later sees the marks.
@@ -159,9 +161,9 @@ class ProcessGroups:
         marks = [connection.read(mark_key(rank)) for rank in range(self._world_size)]
         late = time.monotonic() - broken.since > self._patience
         if not broken.first and ENDED in marks:
-            broken.hopeless = _without(marks.index(ENDED), "has ended for good")
+            broken.hopeless = self._without(marks.index(ENDED), "has ended for good")
         elif not broken.first and UP in marks and late:
-            broken.hopeless = _without(marks.index(UP), f"has a launcher that was silent for {self._patience:g} s")
+            broken.hopeless = self._without(marks.index(UP), f"has a launcher that was silent for {self._patience:g} s")
         elif late or (UP not in marks and present.endswith(_BROKEN)):
             name = os.urandom(8).hex()
             if connection.compare_set(ROUND, present, _CLEANING + name) == _CLEANING + name:
@@ -197,9 +199,8 @@ class ProcessGroups:
                 connection.set(mark_key(rank.number), mark)
         connection.ping()
 
-
-def _without(rank: int, why: str) -> str:
-    return f"a process group of torch.distributed needs all ranks, and rank {rank} {why}"
+    def _without(self, rank: int, why: str) -> str:
+        return f"a process group of torch.distributed needs all ranks, and rank {self.first_rank + rank} {why}"
 
 
 def _keys_of_torch(connection: Connection) -> list[str]:

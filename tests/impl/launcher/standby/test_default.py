@@ -116,7 +116,7 @@ def test_a_rank_of_data_parallel_returns_twice_with_the_lazy_imports_of_torch_do
     assert [each["ahead"] for each in lives] == [False, True, True]
     assert len({draw for each in lives for draw in each["draws"]}) == 6
     assert lives[-1]["weights"] == survivor["weights"]
-    assert done.stderr.count("rank 1 is marked dead") == done.stderr.count("restarted: from the standby") == 2
+    assert done.stderr.count("rank 1 ended by") == done.stderr.count("restarted: from the standby") == 2
 
 
 ON_TWO_MACHINES = """

@@ -4,13 +4,15 @@ import signal
 import time
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from coxless.launcher.supervisor import Kind
+from coxless.launcher.watch import hangs
 from coxless.launcher.watch.hangs import Evidence, updated, why_hung
 from coxless.protocol.notes import CUT_OFF, FAILING, HUNG, Eviction, ProcessNote
-from coxless.protocol.values import LEFT
+from coxless.protocol.values import LEFT, parse_member
 from coxless_traces.recordings.supervisors import OF_A_RANK, OF_THE_RUN
 from coxless_traces.report.run import read_run
 from tests.conftest import NewRun
@@ -31,6 +33,7 @@ def seen(**facts: Any) -> Evidence:
         (seen(eviction=EVICTED, listed=True), "evicted it"),
         (seen(eviction=EVICTED, quiet_then=305, silent=11), "evicted it"),
         (seen(eviction=EVICTED, woke=True, note=NOTE._replace(quiet=600)), "evicted it"),
+        (seen(stopped=True, frozen=True), "a signal has stopped it, and the crew goes on without it"),
         (seen(silent=600), "has sent no heartbeat for 600 s"),
         (seen(silent=600, stopped=True), "has sent no heartbeat for 600 s"),
         (seen(silent=600, eviction=EVICTED._replace(cause=CUT_OFF)), "has sent no heartbeat for 600 s"),
@@ -55,6 +58,8 @@ SPARED = {
     "the last holder has stalled": seen(silent=1e6, listed=True, note=NOTE._replace(stalled=True)),
     "the crew has only just ended": seen(silent=11, ended_for=4),
     "in a debugger": seen(silent=599, ended_for=500, stopped=True, eviction=EVICTED),
+    "frozen, and still waited for": seen(listed=True, silent=1e6, stopped=True, frozen=True),
+    "frozen after it has left": seen(beat=LEFT, stopped=True, frozen=True),
     "it has left": seen(silent=1e6, beat=LEFT),
     "its heartbeats are rare": seen(silent=700, note=NOTE._replace(heartbeat_interval=1000)),
 }
@@ -77,6 +82,35 @@ def test_a_loop_that_woke_after_its_eviction_stays_so_until_the_next_one() -> No
 def test_a_deleted_heartbeat_is_no_sign_of_life() -> None:
     silent = updated(seen(beat="1", silent=3.0), NOTE, None, None, 1.0)
     assert (silent.silent, updated(silent, NOTE, None, "2", 1.0).silent) == (4.0, 0.0)
+
+
+@pytest.mark.parametrize(("states", "ends"), [("TT", True), ("T", False), ("TST", False), ("ttt", False)])
+def test_a_dropped_process_is_ended_if_two_looks_in_a_row_find_it_stopped_by_a_signal(monkeypatch, states, ends):
+    view, evidence = Mock(members=(), ended=False, read=lambda key: None, eviction_of=lambda member: None), None
+    for state in states:
+        monkeypatch.setattr(hangs, "state_of", lambda pid, state=state: state)
+        evidence = hangs._gathered(view, parse_member(NOTE.member), evidence, 1.0)
+    assert bool(why_hung(evidence)) == ends
+
+
+FREEZES = """
+import signal
+with join(heartbeat_timeout=3) as crew:
+    for iteration in crew.iterations():
+        if (rank, life, iteration.number) == (1, 0, 3):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        print("life", life, "of", iteration.world_size)
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.processes
+def test_a_frozen_rank_is_restarted_when_it_is_dropped_and_the_log_has_one_drop_and_one_return(launchers):
+    launcher = launchers.start(FREEZES, ranks=2)
+    launchers.until(lambda: any("rank 1 is back" in line for line in launcher.lines))
+    assert ["a signal has stopped it" in event.detail for event in launcher.of(Kind.HUNG)] == [True]
+    changes = [line.partition(". Iteration")[0] for line in launcher.lines if "rank 1 is " in line]
+    assert changes == ["0: rank 1 is dropped: no heartbeat for 3 s", "0: rank 1 is back"]
 
 
 def test_the_validator_knows_every_event_of_the_supervisor() -> None:
