@@ -99,6 +99,7 @@ def test_an_adapter_that_never_allows_a_savepoint_is_named(warned, monkeypatch):
         ({"after_load": lambda self: self.target.master.mul_(1 + 1e-12)}, "(adapter) master"),
     ],
 )
+@pytest.mark.usefixtures("inexact")
 def test_the_check_of_a_resume_names_what_an_adapter_has_lost(verdicts, methods, finding):
     disturbed(script, type("Faulty", (EngineAdapter,), methods))
     assert finding in verdicts[0]
@@ -143,6 +144,7 @@ def test_an_adapter_applies_to_subclasses_and_to_layers():
     assert things.modules == {"": model}
 
 
+@pytest.mark.usefixtures("inexact")
 def test_a_module_that_has_an_adapter_and_is_not_tracked_is_named(warned):
     def forgetful(track, _):
         teacher = Layer(1, 1)

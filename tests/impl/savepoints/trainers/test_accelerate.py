@@ -30,6 +30,7 @@ def written(folder, script):
     """With the place `batch@N` before the N-th batch of each process."""
     script = re.sub(r"( *)(with accelerator.accumulate)", r"\1reached('batch', next(BATCHES))\n\1\2", script)
     script = f"import itertools\nfrom coxless_traces.testkit import reached\nBATCHES = itertools.count()\n{script}"
+    script = re.sub(r"( *)state = coxless.track.*\n", r"\g<0>\1state.local('BATCHES')\n", script)
     folder.mkdir()
     (folder / "train.py").write_text(script)
     return {"preload": ["accelerate"], "cwd": folder}, str(folder / "train.py")

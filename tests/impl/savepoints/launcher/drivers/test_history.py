@@ -157,7 +157,8 @@ def test_a_drill_is_told_with_the_worst_verdict_and_its_own_cost(job, driver):
         assert "no rank was killed" in verdicts.last_words()[0]
         verdicts.begin_drill()
         driver.history.costs += [(2.5, repeated), (9, 9)]
-        assert verdicts.add(driver.start, 0, Checked(Result.CLOSE, "")) == "" and "failed" in verdicts.last_words()[0]
+        verdicts.add(driver.start, 0, Checked(Result.CLOSE, ""))
+        assert "failed" in verdicts.last_words()[0]
         verdicts.add(driver.start, 1, Checked(Result.EXACT, ""))
         assert verdicts.last_words() == [
             f"drill: the resume is equal within rounding. The kill has cost 2.5 s and {text}"
@@ -169,8 +170,10 @@ def test_the_first_difference_of_three_resumes_is_told_again_at_the_end(job, dri
     verdicts = Verdicts(driver.history, job.report, Drill.NONE)
     for _ in range(5):
         driver.start.verdicts.clear()
-        first, second = (verdicts.add(driver.start, rank, Checked(Result.DIFFERS, "why")) for rank in (1, 0))
-    assert first.endswith("rank 7: why") and not second and told(job) == [first] * 5
+        for rank in (1, 0):
+            verdicts.add(driver.start, rank, Checked(Result.DIFFERS, "why"))
+    first = told(job)[0]
+    assert first.endswith("rank 7: why") and told(job) == [first] * 5
     assert verdicts.last_words() == [first] * 3 + ["2 more resumes have differed"]
 
 

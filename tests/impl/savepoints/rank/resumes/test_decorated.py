@@ -31,8 +31,8 @@ def resumed(tmp_path, quick_processes):
         if not (tmp_path / "saved").exists():
             unpack(DATA / f"{form}.tar.xz", tmp_path)
         script = re.sub(r"@coxless.elastic\(.*?\)\n", "", (DATA / "train.py.txt").read_text(), flags=re.DOTALL)
-        (tmp_path / "train.py").write_text(script)
-        flags = [f"--ranks={ranks}", "--restarts=0", "--checkpoint=saved", "--no-standby", "--exact"]
+        (tmp_path / "train.py").write_text(script.replace(" and next(UPDATES)", ""))  # no savepoint holds an iterator
+        flags = [f"--ranks={ranks}", "--restarts=0", "--checkpoint=saved", "--no-standby"]
         done = subprocess.run(
             [sys.executable, "-m", "coxless", "run", *flags, "train.py"],
             env=os.environ | {"FORM": form, "OMP_NUM_THREADS": "1", **variables},
