@@ -348,6 +348,7 @@ def run(
             if placement.numa_binding is not None:
                 environment |= numa_variables(placement.numa_binding, placement.ranks)
             needy = [name for name in ("checkpoint", "savepoint_every", "state", "drill") if settings[name]]
+            place: Place
             if savepoints:
                 is_exact = Settings({**os.environ, **chosen}).exact()
                 stop = (lambda: place.supervisors[-1].request_stop(1)) if is_exact else None

@@ -96,10 +96,12 @@ def _facts(dataset: Any, visited: set[int], others: list[object]) -> Iterator[ob
 
 def _attributes(dataset: Any, visited: set[int], others: list[object]) -> Iterator[object]:
     """The facts in those attributes of a user's dataset that have one entry per sample."""
-    length, caches = len(dataset), {*getattr(dataset, "not_carried", ()), *_written_by_getitem(type(dataset))}
+    kind: type = type(dataset)
+    length, caches = len(dataset), {*getattr(dataset, "not_carried", ()), *_written_by_getitem(kind)}
     for name, value in sorted(vars(dataset).items()):
         with suppress(Exception):
-            is_first, facts = not _NOT_IN_THE_FIRST.search(name), None
+            is_first = not _NOT_IN_THE_FIRST.search(name)
+            facts: list[Any] = []
             if isinstance(value, Dataset):
                 if not (name.strip("_") in ("dataset", "subset") or len(value) == length):
                     continue
