@@ -118,7 +118,7 @@ class Inference(Search):
             self._dropped,
             self._conflicts,
             Paths(client, warn),
-            Inputs(tensors),
+            Inputs(tensors, self._scope),
             VariablesPart(),
             *tracked,
             InitialNumbers(self.training.values),
@@ -138,7 +138,7 @@ class Inference(Search):
 
     @override
     def durations(self) -> set[str]:
-        return timers.durations(timers.parsed(timers.sources(self._scope.baseline)))
+        return timers.from_clocks(timers.parsed(timers.sources(self._scope.baseline)))
 
     @override
     def ended_at_once(self, *, has_stepped: bool) -> bool:

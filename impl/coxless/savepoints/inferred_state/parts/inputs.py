@@ -23,6 +23,7 @@ from coxless._internal.trees.checksum import checksum
 from coxless._internal.trees.mapping import mapped
 from coxless.savepoints._internal.introspection.kinds import may_be_address
 from coxless.savepoints._internal.plain import OPAQUE, plain
+from coxless.savepoints.inferred_state.parts.scope import Scope
 from coxless.savepoints.inferred_state.script import timers
 from coxless.savepoints.inferred_state.variables.carrier import Carrier, carrier_of
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
@@ -46,8 +47,8 @@ class Inputs(Part):
 
     observes = "compare the data of the set-up"
 
-    def __init__(self, tensors: Tensors) -> None:
-        self._tensors = tensors
+    def __init__(self, tensors: Tensors, scope: Scope) -> None:
+        self._tensors, self._scope = tensors, scope
         self._carriers: list[Carrier] = []
         self._digests: dict[str, Digest] = {}
         self._sums: dict[str, Sums] = {}
@@ -72,6 +73,11 @@ class Inputs(Part):
         for carrier in self._carriers:
             for key in carrier.baseline.changed:
                 self._digests.pop(self._carriers[0].baseline.paths.get(key, ""), None)
+        objects = self._carriers[0].baseline.objects
+        for place in self._scope.changed() if self._digests else ():
+            for path in (place.label, f"__main__.{place.label}"):
+                if path in self._digests and place.value is not objects.get(path, place.value):  # it is replaced
+                    del self._digests[path]
         draft.own["inputs"], draft.own["sums of inputs"] = dict(self._digests), self._sums
 
     def verify(self, resume: Resume) -> None:

@@ -48,7 +48,8 @@ def unassigned(frame: FrameType, objects: Mapping[str, Any], tracked: Iterable[o
     around = script_frames()
     for each in around[around.index(frame) + 1 :] if frame in around else ():
         values = frame_variables.read(each, place_of(each.f_code, each.f_lasti).live)
-        found |= {f"{each.f_code.co_name.strip('<>')}.{name}": value for name, value in values.items()}
+        prefix = "" if is_module(each.f_code) else f"{each.f_code.co_name}."
+        found = {prefix + name: value for name, value in values.items() if prefix + name not in assigned} | found
     return found
 
 

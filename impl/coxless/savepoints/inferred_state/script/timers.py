@@ -79,25 +79,31 @@ def _clock_in(value: ast.AST, known: Mapping[str, Assigned]) -> Assigned | None:
     return None
 
 
-def durations(trees: Sequence[ast.AST]) -> set[str]:
-    """Return the names to which the code assigns a difference of a clock, as in `took = time.time() - began`."""
-    clocks = assigned_clocks(trees)
-    assignments = (pair for tree in trees for node in ast.walk(tree) for pair in _assignments(node))
-    return {name for to, value in assignments if _has_duration(value, clocks) for name in _names(to)}
+def from_clocks(trees: Sequence[ast.AST]) -> set[str]:
+    """Return the names to which the code assigns what it computes from a clock, such as a duration or an ETA."""
+    found = set(CLOCK_FUNCTIONS)
+    assignments = [pair for tree in trees for node in ast.walk(tree) for pair in _assignments(node)]
+    for target, value in assignments * 2:
+        if isinstance(target, ast.Name | ast.Attribute) and _names(value) & found:
+            found |= _names(target)
+    return found
 
 
 def summed_durations(trees: Sequence[ast.AST]) -> set[str]:
     """Return the names to which the code adds differences of a clock, as in `spent += time.time() - began`."""
-    clocks, known = assigned_clocks(trees), durations(trees)
-    sums = (node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.AugAssign))
+    nodes, clocks = [node for tree in trees for node in ast.walk(tree)], assigned_clocks(trees)
+
+    def is_duration(value: ast.AST) -> bool:
+        differences = (each for each in ast.walk(value) if isinstance(each, ast.BinOp) and isinstance(each.op, ast.Sub))
+        return any(_clock_in(each.left, clocks) for each in differences)
+
+    durations = {
+        name for node in nodes for to, value in _assignments(node) if is_duration(value) for name in _names(to)
+    }
+    sums = (node for node in nodes if isinstance(node, ast.AugAssign))
     return set().union(
-        *(_names(each.target) for each in sums if _has_duration(each.value, clocks) or _names(each.value) & known)
+        *(_names(each.target) for each in sums if is_duration(each.value) or _names(each.value) & durations)
     )
-
-
-def _has_duration(value: ast.AST, clocks: Mapping[str, Assigned]) -> bool:
-    differences = (each for each in ast.walk(value) if isinstance(each, ast.BinOp) and isinstance(each.op, ast.Sub))
-    return any(_clock_in(each.left, clocks) for each in differences)
 
 
 def uninitialized(trees: Iterable[ast.AST]) -> set[str]:

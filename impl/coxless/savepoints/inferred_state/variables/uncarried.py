@@ -20,11 +20,11 @@ _DEPTH, _WIDTH = 5, 2000
 """Of the search for a tracked loader within an iterator."""
 _ADVICE = {
     ": |^assigned together": "",
-    "an open file": "Read it before the loop, or through a tracked loader.",
+    "an open file": "Read it before the loop, or seek before each read and declare it.",
     "iterator|reads ahead": "Pass its loader to coxless.track().",
     "this time": "Let each start build it in the same way.",
     "^a (function|method|partial|new |layer)|from before the loop": (
-        "Make it before the loop, and let it read a variable that the loop sets."
+        "Make it before the loop, and let it decide by the number of the epoch or the step."
     ),
     "": "Keep it in numbers, tensors and containers, or pass an object whose state_dict() has it to coxless.track().",
 }

@@ -72,7 +72,7 @@ class Layer:
         return {name: each for name, each in keywords.items() if type(each) in (int, float)}
 
     def durations(self) -> set[str]:
-        """Return the names to which the script assigns a measured time."""
+        """Return the names whose values the script computes from a clock."""
         return set()
 
     def ended_at_once(self, *, has_stepped: bool) -> bool:

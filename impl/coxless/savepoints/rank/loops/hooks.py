@@ -49,11 +49,11 @@ _ONE_PASS = ("deepspeed.runtime.dataloader",)
 """The modules of wrappers that make a DataLoader for each pass, which resumes with that pass."""
 _OPTIMIZER = (
     "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it before "
-    "coxless.track(), and name it there."
+    "coxless.track(), name it there, and begin without a checkpoint."
 )
 _SCHEDULER = Inexact(
     "The script steps a scheduler (%s) that is not tracked. It begins anew after a fault: make it before "
-    "coxless.track(), and name it there."
+    "coxless.track(), name it there, and begin without a checkpoint."
 )
 _LOADER = Inexact(
     "The script takes batches from a DataLoader that is not tracked, or whose iterator is older than coxless.track(). "

@@ -254,7 +254,7 @@ class Pass:
         return len(cast(Sized, self._feed.loader))
 
     def __getattr__(self, name: str) -> Any:
-        if (opened := vars(self).get("_opened")) is None:
+        if (opened := vars(self).get("_opened")) is None or name == "close":  # a generator asks at Python's exit
             raise AttributeError(name)
         return attribute_of(getattr(opened.iterator, "source", None), name, opened.consumed)
 

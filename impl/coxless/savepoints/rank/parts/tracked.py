@@ -16,7 +16,7 @@ from coxless.savepoints.rank.state.things import Things
 
 _OTHER_HOOKS = (
     "the model has {} hooks, and had {}: what an earlier iteration has registered or removed is not restored. Register "
-    "a hook once where the model is built, and let it read a variable that the loop sets."
+    "a hook once where the model is built, and let it decide by the number of the epoch or the step."
 )
 _NO_GPU = (
     "This rank used a GPU before and finds none now, so it trains on the CPU. If that is not intended, stop the job, "

@@ -7,7 +7,7 @@ A resume is compared with the first run in:
 
 - the data: each loader's dataset fingerprint, and the batches by which it comes to its position;
 - the set-up: samples of the tensors, arrays, long lists and label maps that the loop can reach;
-- the numbers that the script has computed on its way to each active loop;
+- the numbers that the script has computed between a completed loop and an active one;
 - the restored state: the attributes of tracked objects and, unless a whole step is repeated, each bit of the weights
   and the optimizers' state;
 - the first step: the first batches of each loader, the loop counters, the learning rates, and the norms of the

@@ -12,14 +12,16 @@ import xxhash
 
 from coxless.savepoints._internal.clocks import clock_of
 from coxless.savepoints.rank.client.client import Client
+from coxless.savepoints.rank.loops.engine import Tree
 from coxless.savepoints.rank.parts.part import Draft, LoopStart, Part, Resume
 
 _NAMED, _SHOWN = 4, 40
 _ITEMS = 256
 """Longer lists are compared with the other data, once for each outermost loop."""
 _DIFFER = (
-    "the code before or between the tracked loops runs again on later state, and has computed {}. Compute such a value "
-    "before the first loop, or in the last iteration of the loop before."
+    "the code between two tracked loops runs again on later state, and has computed {}. To go on, write the former "
+    "value into the script, or declare one that the training does not depend on with state.local(). In a new job, "
+    "compute it in the last iteration of the first loop."
 )
 
 Numbers = dict[str, str]
@@ -32,7 +34,7 @@ class NumbersAtLoops(Part):
     observes = "compare the numbers that the loops read"
 
     def __init__(self, client: Client, durations: Callable[[], set[str]]) -> None:
-        """durations: gives the names of measured times, which differ in each run."""
+        """durations: gives the names that follow from a clock, and so differ in each run."""
         self._client, self._durations = client, durations
         self._of_set_up: set[str] | None = None
         """The values at the first loop. Another start may well compute others, such as its process id."""
@@ -48,13 +50,17 @@ class NumbersAtLoops(Part):
 
     def _numbers(self, values: Mapping[str, Any]) -> Numbers:
         began, own = self._client.began, self._client.local_names
-        numbers = {name: each for name, each in values.items() if name not in own and _is_numeric(each)}
+        numbers = {
+            name: each
+            for name, each in values.items()
+            if {name, name.rpartition(".")[2]}.isdisjoint(own) and _is_numeric(each)
+        }
         return {name: _text(each) for name, each in numbers.items() if not clock_of(each, began)}
 
     def save(self, draft: Draft) -> None:
         """Add the records, each value with whether the set-up had it."""
         first = self._of_set_up or set()
-        active = self._loops[: len(draft.own["loops"])]
+        active = [each if _follows_a_loop(draft.own, depth) else {} for depth, each in enumerate(self._loops)]
         draft.own["numbers"] = [{name: (each, each in first) for name, each in loop.items()} for loop in active]
 
     def verify(self, resume: Resume) -> None:
@@ -80,6 +86,11 @@ class NumbersAtLoops(Part):
     def amend(self, resume: Resume) -> None:
         """Let go of the frames, also if `verify` has failed."""
         self._readers = []
+
+
+def _follows_a_loop(own: Tree, depth: int) -> bool:
+    """Whether a resume skips a loop just before the active one of this depth, so the code between sees later state."""
+    return depth < len(own["loops"]) and bool(own["rare"][f"body {depth}"]["completed"])
 
 
 def _is_numeric(value: Any, depth: int = 2) -> bool:

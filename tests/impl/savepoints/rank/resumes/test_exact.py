@@ -238,13 +238,30 @@ def timed_phases(track, fault):
     loss_of(model.eval(), BATCH)
     for _ in state.range(2):
         update(model.train(), optimizer, BATCH)
-    took, epochs = time.time() - began, 3
-    for epoch in state.range(epochs):
+    took, deadline = time.time() - began, time.time() + 3600
+    eta = took * 3
+
+    def train_one_epoch(epoch):
+        memory = next(_visits("readings"))
         for number in state.range(2):
-            print(process, took, update(model.train(), optimizer, BATCH))
+            print(process, eta, deadline, memory, update(model.train(), optimizer, BATCH))
             fault(epoch, number)
+
+    for epoch in state.range(3):
+        train_one_epoch(epoch)
         loss_of(model.eval(), BATCH)
     return outcome(model)
+
+
+def own_best_score(track, fault):
+    model, optimizer, _ = parts()
+    best = torch.tensor(float(entry()))  # as from the script's own checkpoint
+    for step in track(model, optimizer).range(4):
+        print(best, update(model, optimizer, BATCH))
+        if step:
+            fault(step)
+        best = torch.tensor(float(step))
+    return outcome(model, best=best.item())
 
 
 def unwritten_memory(track, fault):
@@ -284,6 +301,7 @@ def declared_iterator(track, fault):
         optimizer_of_each_step,
         loader_of_each_epoch,
         timed_phases,
+        own_best_score,
         unwritten_memory,
         rounded_statistics,
         declared_iterator,
