@@ -45,8 +45,6 @@ from coxless.savepoints.rank.state.things import Things, optimizers_within
 
 LONG = 200
 """Updates without a savepoint, after which the user is told."""
-_ONE_PASS = ("deepspeed.runtime.dataloader",)
-"""The modules of wrappers that make a DataLoader for each pass, which resumes with that pass."""
 _OPTIMIZER = (
     "The script steps an optimizer (%s) that is not tracked. Its state begins anew after a fault: make it before "
     "coxless.track(), name it there, and begin without a checkpoint."
@@ -173,9 +171,9 @@ class Hooks:
             iterator = original(loader)
             if feed and type(loader) is kind and self._link.is_open and self._link.get() is None:
                 self._link.is_read_elsewhere(iterator, self._warn)
-            is_tracked = id(loader) in self._loaders or (module_of(caller()) in _ONE_PASS and is_called_from(passes))
-            if kind is DataLoader and not is_tracked and batches_given(iterator) is not None:
-                self._untracked[iterator] = 0, 0
+            if kind is DataLoader and id(loader) not in self._loaders and batches_given(iterator) is not None:
+                if not is_called_from(passes):  # else a resume makes it again, as it reads the tracked pass
+                    self._untracked[iterator] = 0, 0
                 self._check_lasting_state(loader)
             return gated(loader, iterator) if kind is DataLoader else iterator
 

@@ -75,6 +75,7 @@ def persistent_workers(track, fault):
 def two_updates_from_one_iterator(track, fault):
     model, optimizer, loader = parts(4)
     state, batches = track(model, optimizer, loader), None
+    state.local("batches")
     for step in state.range(3):
         batches = batches or iter(loader)
         for turn in range(2):

@@ -50,6 +50,7 @@ def test_it_goes_on_from_a_savepoint_at_the_end_of_its_second_epoch(warned):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("inexact")
 def test_one_that_changes_its_batches_is_warned_of_before_a_fault_and_fails_after_it(warned):
     disturbed(script, Doubling, fault=calm, savepoint_every=3)
     assert any("cannot resume in later epochs" in each for each in warned())

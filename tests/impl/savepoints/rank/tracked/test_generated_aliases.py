@@ -11,6 +11,7 @@ SCRIPT = """
 def script(track, fault):
     a, b, c = new(), new(), new()
     state = track(one=a, many=[b], keyed=dict(key=new()))
+    state.local("a", "b", "c")
     for epoch in state.range(3):
         {}
         for step in state.range(3):
