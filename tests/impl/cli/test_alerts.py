@@ -79,7 +79,7 @@ def test_no_alert_is_left_out_here():
 @real
 def test_a_job_that_falls_ill_in_one_way_after_the_other(machines):  # noqa: F811
     folder = machines.folder
-    start = machines.job("sick.py", "--nnodes 2 --metrics-port 0 --max-restarts 9", PACE="0.05")
+    start = machines.job("sick.py", "--nnodes 2 --metrics-port 0 --max-restarts 9 --allow-inexact", PACE="0.05")
     first, _ = launchers = start(0), start(1)
     first.commits()
     lapse = TimeLapse(folder, launchers)

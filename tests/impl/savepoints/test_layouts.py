@@ -68,6 +68,7 @@ def test_what_ranks_have_in_common_is_kept_once(layout, copies, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("inexact")
 def test_ddp_ranks_whose_weights_part_keep_their_own_and_the_user_is_told(tmp_path):
     job = Job("layouts.py", 2, tmp_path, every=3, LAYOUT="drifting", FAULTS="kill:0:13").run()
     assert (job.code, job.results) == (0, unmodified("layouts.py", 2, LAYOUT="drifting")), job.errors

@@ -49,10 +49,10 @@ def test_without_our_launcher_the_script_trains_as_before_and_says_once_that_it_
 
 @pytest.mark.long
 @pytest.mark.parametrize("keeps", ["persistent workers", "a generator of its own", "nothing"])
-def test_an_evaluation_loader_with_lasting_state_is_named_and_resumes_once_it_is_tracked(keeps, tmp_path):
-    untracked = Job("evaluation.py", 1, tmp_path, KEEPS=keeps).run()
-    named = [f"with {keeps} is not tracked" in line for line in untracked.errors.splitlines()]
-    assert named == [True] * (keeps != "nothing")
+def test_an_evaluation_loader_with_lasting_state_is_refused_and_resumes_once_it_is_tracked(keeps, tmp_path, caplog):
+    untracked, is_refused = Job("evaluation.py", 1, tmp_path, KEEPS=keeps).run(), keeps != "nothing"
+    assert (untracked.code, untracked.errors) == (int(is_refused), "")
+    assert (f"with {keeps} is not tracked" in caplog.text) == is_refused
     job = Job("evaluation.py", 1, tmp_path, every=1, KEEPS=keeps, TRACKED=1, FAULTS="kill:0:4,kill:0:10").run()
     assert (job.code, job.results, job.errors) == (0, unmodified("evaluation.py", 1, KEEPS=keeps), "")
     assert job.told("savepoint_resumed", "position") == [4, 10]

@@ -154,7 +154,9 @@ def test_attributes_of_layers_the_config_and_sums_of_metrics_survive(same_as_unm
 
 @processes
 @long
+@pytest.mark.usefixtures("inexact")
 def test_a_parameter_that_is_unfrozen_in_the_second_epoch_trains_as_without_coxless(same_as_unmodified):
+    """DDP does not average its gradients, so the replicas differ."""
     options = {"callbacks": [scripts.Unfreezes], "prepare": scripts.with_frozen_positions}
     options |= {"lr_scheduler_type": "reduce_lr_on_plateau", "eval_strategy": "epoch"}
     same_as_unmodified(options, *before_updates(3, 4))
