@@ -49,11 +49,13 @@ class Unplaced(Part):
         for name in declared.get("values", ()):
             if name in objects["values"] and name not in self._names["values"]:
                 unplaced[f"state.{name}"] = objects["values"][name]
+        # A Trainer makes loaders as it needs them, such as one for the rest of an epoch, and checks its data itself.
+        loaders = own["loaders"] if own.get("marked") is None else ()
         for saved, tracked in (
             (objects["others"], self._names["others"]),
             (objects["metrics"], self._names["metrics"]),
             (own["generators"]["generators"], self._things.generators),
-            (own["loaders"], self._things.loaders),
+            (loaders, self._things.loaders),
         ):
             unplaced.update({name: UNKNOWN for name in saved if name not in tracked})
 
