@@ -96,7 +96,9 @@ def test_kills_of_the_stock_trainer_in_set_up_validation_saving_and_testing_chan
     ],
     ids=lambda each: getattr(each, "__name__", ""),
 )
-def test_kills_change_nothing(compare, case, places, steps):
+def test_kills_change_nothing(compare, case, places, steps, request):
+    if case is scripts.scheduled:  # DDP does not average what is unfrozen later, so the replicas differ
+        request.getfixturevalue("inexact")
     ended = compare(case, *kills(*places))
     assert resumed(ended) == steps
 
