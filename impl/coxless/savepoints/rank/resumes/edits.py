@@ -327,7 +327,7 @@ class Edits(Part):
 
     def amend(self, resume: Resume) -> None:
         """Log the table."""
-        named = {each.name for each in resume.context.changes}
+        named = {*(each.name for each in resume.context.changes), *resume.context.amended}  # such as a new deadline
         rows = noteworthy([*resume.context.changes, *(each for each in self._carried if each.name not in named)])
         if rows and not self._client.rank:
             advice = [_NOT_APPLIED % self._why(resume)] * any(not each.applies for each in rows)

@@ -108,6 +108,7 @@ def rotating(track, fault, output, epochs):
     """Keeps its last file in five ways, and deletes in the head of an epoch."""
     state = track(recent=[], keeper=(keeper := Keeper(paths=[])))
     queue, best, last = deque(), SimpleNamespace(path=None), None
+    state.local("queue", "best", "last")  # explicit state lets them begin anew
     for epoch in state.range(epochs):
         for path in filter(None, [*state.recent, *keeper.paths, *queue, best.path, last]):
             Path(path).unlink(missing_ok=True)

@@ -188,9 +188,11 @@ class Threaded(Wrapper):
 @pytest.mark.parametrize(
     ("kind", "options"), [(Mixing, {}), (Threaded, {}), pytest.param(TwoAhead, PERSISTENT, marks=LONG)]
 )
+@pytest.mark.usefixtures("inexact")
 def test_a_prefetcher_of_the_script_is_tracked_as_it_is(kind, options, warned):
+    """After a `break`, a fault between two passes would lose the state of persistent workers."""
     check(lambda: kind(images(**options)), as_it_is, 2 if options else None, places={(1, 2)} if options else PLACES)
-    assert warned() == []
+    assert ["kept the iterator of its DataLoader" in each for each in warned()] == [True] * bool(options)
 
 
 @pytest.mark.slow
