@@ -2,6 +2,7 @@
 
 import copy
 import json
+import re
 import shutil
 from xml.etree import ElementTree
 
@@ -57,7 +58,7 @@ def admitted_and_reported(recording, tmp_path):
 def test_a_recording_with_a_kill_is_admitted_line_by_line_and_gets_its_report(stored, tmp_path):
     verdict, done = admitted_and_reported(stored, tmp_path)
     assert verdict.lines > 50
-    assert done.output.startswith("Rank 1 was gone")
+    assert re.match(r"1 fault cost .*: rank 1 died", done.output)
     assert done.stderr == f"Wrote {tmp_path / 'report.html'}.\n"
 
 

@@ -21,7 +21,7 @@ from tests.releases.test_files import admitted_and_reported, each_stored
 def test_the_recording_is_admitted_line_by_line_with_one_move_that_both_survivors_follow(stored, tmp_path):
     unpack(stored, tmp_path)
     verdict, done = admitted_and_reported(folder := tmp_path / "recording", tmp_path)
-    assert not verdict.void and verdict.updates == UPDATES and "Rank 0" in done.output
+    assert not verdict.void and verdict.updates == UPDATES and "rank 0" in done.output
     recordings, flaws = recordings_of([each for each in read_folder(folder)[0] if each.name.startswith("rank")])
     stores = {one.rank: list(dict.fromkeys(name for _, name, _ in one.stores)) for one in recordings}
     old, new = stores[1]

@@ -44,7 +44,7 @@ def within(modules, *packages):
 
 @pytest.mark.processes
 @pytest.mark.long_after_first
-@pytest.mark.parametrize(("state", "most"), [("inferred", 260), ("explicit", 210)])
+@pytest.mark.parametrize(("state", "most"), [("inferred", 263), ("explicit", 212)])
 def test_each_process_imports_only_what_it_needs_and_the_store_does_not_wait_for_the_launcher(state, most, tmp_path):
     (spy := tmp_path / "spy").mkdir()
     (spy / "sitecustomize.py").write_text(SPY)

@@ -15,6 +15,8 @@ from torch.utils._pytree import tree_unflatten as tree_unflatten
 
 from coxless._internal.patching import wrapped
 
+CALL_OF_A_MODULE = torch.nn.Module._call_impl
+"""The method that runs a module's hooks and its forward pass."""
 # --- Tensors
 
 write_count: Callable[[Tensor], int] = attrgetter("_version")

@@ -7,23 +7,18 @@ A fingerprint has two parts. The first is all that releases up to 0.8.0 have sto
 names. The second, behind an underscore, has all other attributes with one entry per sample.
 """
 
-import ast
 import hashlib
-import inspect
 import itertools
 import math
 import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, StackDataset, Subset, TensorDataset
-
-from coxless._internal.introspection.carried.source import tree_of
 
 ANY = "any"
 """The `coxless_fingerprint` of a dataset that may have changed."""
@@ -96,8 +91,10 @@ def _facts(dataset: Any, visited: set[int], others: list[object]) -> Iterator[ob
 
 def _attributes(dataset: Any, visited: set[int], others: list[object]) -> Iterator[object]:
     """The facts in those attributes of a user's dataset that have one entry per sample."""
+    from coxless._internal.introspection.carried.source import written_by_getitem  # torch's datasets do without
+
     kind: type = type(dataset)
-    length, caches = len(dataset), {*getattr(dataset, "not_carried", ()), *_written_by_getitem(kind)}
+    length, caches = len(dataset), {*getattr(dataset, "not_carried", ()), *written_by_getitem(kind)}
     for name, value in sorted(vars(dataset).items()):
         with suppress(Exception):
             is_first = not _NOT_IN_THE_FIRST.search(name)
@@ -132,24 +129,6 @@ def _facts_of_column(value: Any, visited: set[int], others: list[object]) -> Ite
             yield _without_common_ends(_some(value))
         else:
             yield _contents([[*each.values()] if type(each) is dict else each for each in _some(value)])
-
-
-@cache
-def _written_by_getitem(cls: type) -> set[str]:
-    """The attributes whose items `__getitem__` assigns, itself or through other methods: caches and counters."""
-    written, methods = set[str](), ["__getitem__", "__getitems__"]
-    for name in methods:
-        functions = [inspect.unwrap(vars(each)[name]) for each in cls.__mro__ if name in vars(each)]
-        trees = [tree for each in functions if hasattr(each, "__code__") and (tree := tree_of(each.__code__))]
-        for node in (each for tree in trees for each in ast.walk(tree)):
-            match node:
-                case ast.Subscript(ast.Attribute(_, attribute), _, ast.Store()):
-                    written.add(attribute)
-                case ast.Call(ast.Attribute(ast.Subscript(ast.Attribute(_, attribute)), "copy_")):
-                    written.add(attribute)
-                case ast.Call(ast.Attribute(ast.Name("self"), method)) if method not in methods:
-                    methods.append(method)
-    return written
 
 
 def _some(values: Any, most: int = _VALUES) -> list[Any]:

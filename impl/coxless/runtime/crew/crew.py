@@ -628,7 +628,8 @@ class Crew:
         self._tell_ending(error)
         if self._recorder is not None:
             self._recorder.left(error)
-        if isinstance(error, Exception) and self._iteration is not None:
+        is_superseded = isinstance(error, SupersededError)  # the rank's keys are its successor's then
+        if isinstance(error, Exception) and not is_superseded and self._iteration is not None:
             self._housekeeper.publish(error_key(self.rank), f"{self.member} {ascii(type(error).__name__)[1:-1]}")
         self._housekeeper.leave(patience=patience)
         if last_out and self._iteration is not None and runs_server(self.store):

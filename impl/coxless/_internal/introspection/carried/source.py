@@ -63,6 +63,24 @@ def names_in(tree: ast.AST) -> set[str]:
     return {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
 
 
+@lru_cache(maxsize=512)
+def written_by_getitem(cls: type) -> set[str]:
+    """Return the attributes whose items `__getitem__` assigns, itself or through other methods."""
+    written, methods = set[str](), ["__getitem__", "__getitems__"]
+    for name in methods:
+        functions = [inspect.unwrap(vars(each)[name]) for each in cls.__mro__ if name in vars(each)]
+        trees = [tree for each in functions if hasattr(each, "__code__") and (tree := tree_of(each.__code__))]
+        for node in (each for tree in trees for each in ast.walk(tree)):
+            match node:
+                case ast.Subscript(ast.Attribute(_, attribute), _, ast.Store()):
+                    written.add(attribute)
+                case ast.Call(ast.Attribute(ast.Subscript(ast.Attribute(_, attribute)), "copy_")):
+                    written.add(attribute)
+                case ast.Call(ast.Attribute(ast.Name("self"), method)) if method not in methods:
+                    methods.append(method)
+    return written
+
+
 def read_by_loop(frame: FrameType) -> dict[str, object]:
     """Return the variables that the loop which is fetching an item in `frame` reads and never assigns."""
     tree = tree_of(frame.f_code)

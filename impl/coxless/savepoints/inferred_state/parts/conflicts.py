@@ -1,9 +1,9 @@
 """Values that both the script and the training set: lists are merged, conflicts are named, and `--reset` decides."""
 
 import copy
-import marshal
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from marshal import dumps
 from typing import Any
 
 import xxhash
@@ -144,7 +144,7 @@ def _description(value: Any) -> str:
     """Return the length and a checksum of a list or a dictionary of plain data that is too long for `plain`, or ""."""
     if type(value) in (list, dict) and len(value) > (ITEMS if type(value) is list else FIELDS):
         with suppress(ValueError):  # it holds other objects
-            return f"{len(value)} items #{xxhash.xxh32_hexdigest(marshal.dumps(value, _WITHOUT_REFERENCES))}"
+            return f"{len(value)} items #{xxhash.xxh32_hexdigest(dumps(value, _WITHOUT_REFERENCES))}"
     return ""
 
 

@@ -6,7 +6,6 @@ from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
-from coxless._internal.introspection.carried.source import read_by_loop
 from coxless._internal.state.values import Values
 from coxless.savepoints.rank.client.client import Client
 from coxless.savepoints.rank.extensions.variables import NamedNumbers, Variables
@@ -52,6 +51,8 @@ class Layer:
         self, frame: FrameType, place: tuple[int, str], left_alone: list[object], warn: Callable[..., None]
     ) -> LoopStart:
         """Watch a loop that begins in this frame. place: its depth and its name."""
+        from coxless._internal.introspection.carried.source import read_by_loop  # only explicit state loads it
+
         variables = Variables({}, warn=warn) if place[0] else NamedNumbers(self.training.values)
         return LoopStart(*place, variables, frame, readable=partial(read_by_loop, frame))
 

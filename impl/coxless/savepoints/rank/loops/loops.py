@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from coxless._internal.introspection.frames import line_of, site_of, statement_of
 from coxless.errors import StateMismatchError
-from coxless.savepoints._internal.pytorch.module_use import FirstUse
+from coxless.savepoints._internal.introspection.first_use import FirstUse
 from coxless.savepoints.rank.engine import SlotEngine
 from coxless.savepoints.rank.extensions.variables import Variables
 from coxless.savepoints.rank.inexact import Inexact

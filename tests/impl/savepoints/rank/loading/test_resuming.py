@@ -234,13 +234,13 @@ def test_the_workers_of_a_pass_end_at_a_break():
 
 
 @pytest.mark.processes
-def test_persistent_workers_from_before_the_cursor_are_reported_at_a_resume():
+def test_persistent_workers_from_before_the_cursor_are_reported_at_a_savepoint_and_at_a_resume():
     loader, warnings = DataLoader(s.Plain(4), num_workers=1, persistent_workers=True), []
     next(iter(loader))
-    state, cursor = s.after(2, loader), s.cursor_of(loader, warnings=warnings)
+    state, cursor = s.after(2, loader, warnings=(early := [])), s.cursor_of(loader, warnings=warnings)
     assert [batch.item() for batch in cursor.begin(state)] == [2, 3]
     cursor.close()
-    assert len(warnings) == 1 and "no pass over it before track()" in warnings[0]
+    assert len(warnings) == 1 and early == warnings and "no pass over it before track()" in warnings[0]
 
 
 @pytest.mark.processes

@@ -8,10 +8,11 @@ from types import CodeType
 from torch import nn
 
 from coxless._internal.pytorch.compiled import skip_frames
+from coxless._internal.pytorch.private import CALL_OF_A_MODULE
 
 _TOOLS = (4, 3)
 """The ids of `sys.monitoring` that Python gives no meaning."""
-_METHODS = tuple(each.__code__ for each in (nn.Module._call_impl, nn.Module.state_dict, nn.Module.__getstate__))
+_METHODS = tuple(each.__code__ for each in (CALL_OF_A_MODULE, nn.Module.state_dict, nn.Module.__getstate__))
 
 
 class FirstUse:
